@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Final, Self, cast
 LIMITS: Final = {
     "calls_max": "calls and streams that a node serves at once: a setting",
     "streams": "1,024 streams of rows of one Raft group at a node. Small calls take none of them",
-    "change_streams": "4,096 streams of changes of one Raft group at a node. Who has caught up takes none of them",
+    "change_streams": "4,096 streams of changes of one Raft group at a node. marble's own clients use none",
     "unknown_peers": "64 streams to a node that have not yet said where they come from",
     "writes_in_flight": "writes of one `Table` that wait for their answer, for longer than `timeout_s`",
     "proposals": "bytes that wait at a leader to go into its log",

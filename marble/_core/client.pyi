@@ -1,6 +1,6 @@
 """The client's end of write streams and request streams."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import Any, Literal, Self, final
 
@@ -158,22 +158,11 @@ class CallTable:
     ) -> Self: ...
 
 @final
-class Followed:
-    """A call that brings changes of tables as they come. One thread takes them."""
+class FetchCall:
+    """An open fetch of changes. Dropping it cancels the fetch."""
 
-    def begins(self, patience_s: float) -> bool:
-        """Whether the node says within so long that it takes the call."""
-
-    def take(self, patience_s: float) -> tuple[int, list[pa.Buffer], bool]:
-        """Entries of the log that changed the table, as payloads, if any came within so long; the index up to which that is
-        all; and whether the call goes on. Else what comes behind that is to be asked for in another way.
-        """
-
-    def rest(self, wake: Callable[[], None], quiet_s: float) -> None:
-        """Have `wake` called once, on any thread, when there is something to take; for `quiet_s` a position alone is nothing."""
-
-    def close(self) -> None:
-        """Take no more. Any thread; idempotent."""
+    @property
+    def number(self) -> int: ...
 
 @final
 class CallStream:
@@ -230,8 +219,13 @@ class CallStream:
     def await_lease(self, group: int, payload: bytes) -> Future[int] | None:
         """1 when a lease may be free, 0 when the time in `payload` is up, or an error as of `change_async`. None if this has ended."""
 
-    def follow(self, group: int, tables: Sequence[int], wanted: int, since: int) -> Followed:
-        """Have entries behind `since` come that change one of `tables`. `wanted`: the only one of these; 0: only word of them comes."""
+    def fetch(
+        self, group: int, payload: bytes, callback: Callable[[int, int, int, pa.Buffer], object]
+    ) -> FetchCall | None:
+        """Send a fetch of changes without blocking. None if this stream has ended.
+
+        `callback` gets the number of the call and the outcome, index and payload of each answer. Outcome 1: the stream has ended.
+        """
 
     def get_each_async(self, table: CallTable, keys: list[tuple[object, ...]]) -> Future[Any] | None:
         """What `get_row` gives for each key, or False for all, later; None if none is asked for. Held as `get_many_async`."""

@@ -12,6 +12,8 @@ from libcpp.memory cimport make_shared, shared_ptr, weak_ptr
 from libcpp.string cimport string
 from libcpp.utility cimport move, pair
 from libcpp.vector cimport vector
+from posix.types cimport pid_t
+from posix.unistd cimport getpid
 from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CBuffer, CRecordBatch, CSchema
 from marble._core.bindings cimport (

@@ -44,6 +44,9 @@ Room = tuple[Window, int]
 GivenUp = Callable[[Future[Any]], object]
 """Hears of a source for which nobody waits any more, perhaps twice."""
 
+_ENDED: Final[Future[None]] = Future()
+_ENDED.set_result(None)
+
 _log = logging.getLogger("marble.client")
 
 
@@ -206,6 +209,10 @@ class Answers:
         waiter: _Waiter[T] = _Waiter(loop=self.loop)
         waiter.source, waiter.given_up = source, given_up
         return waiter
+
+    def wake(self, waiter: asyncio.Future[None]) -> None:
+        """End `waiter` unless it has ended. On any thread. Many of these wake the loop once."""
+        self._put(waiter, None, _ENDED)
 
     def tell(self, function: Callable[[], object]) -> None:
         """Have the loop call `function`. On any thread."""

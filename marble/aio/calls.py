@@ -75,7 +75,6 @@ class Calls:
         self._looking = Crews(THREADS, "marble-aio-look-up")
         self._pools = self._pool, self._long, self._looking
         self.lease_errands: Final = Errands("marble-aio-lease")
-        self._changes_errands = Errands("marble-aio-follow")
         self._lock = threading.Lock()
         self.patience: Final = Patience()
         self._latest = Answers(loop, self.patience)
@@ -267,10 +266,6 @@ class Calls:
             with contextlib.suppress(Exception):  # Nobody asks any more.
                 await self.wait(source)
 
-    def errand_for_changes[T](self, step: Callable[[], T]) -> Future[T]:
-        """Have a shared thread take a `step` of changes that waits for no news. On any thread, also while the database is closed."""
-        return self._changes_errands.submit(self._subject, 0, step)
-
     def share[T](self, place: object, make: Callable[[], T]) -> T:
         """What all have in common at `place`, which `make` makes for the first."""
         self.check_open()
@@ -280,16 +275,6 @@ class Calls:
                 found = self._shared[place] = make()
             shared: T = found
             return shared
-
-    @property
-    def shared_count(self) -> int:
-        return len(self._shared)
-
-    def give_up(self, place: object, shared: object) -> None:
-        """Whoever asks for it next gets another one than `shared`."""
-        with self._lock:
-            if self._shared.get(place) is shared:
-                del self._shared[place]
 
     async def wait[T](self, source: Future[T]) -> T:
         """The result of `source`, which goes on if this is cancelled."""
@@ -425,7 +410,6 @@ class Calls:
         for pool in self._pools:
             pool.shutdown()
         self.lease_errands.join()
-        self._changes_errands.join()
 
 
 def _send_in_version(

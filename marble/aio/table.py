@@ -18,7 +18,6 @@ from marble.aio.calls import AT_ONCE_BYTES_MAX, Calls, changed_elsewhere, subjec
 from marble.aio.changes import Changes
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.look_ups import ways_to_rows
-from marble.aio.shared_changes import Listener, SharedChanges
 from marble.database import Backend, Consistency
 from marble.database.arguments import absence, is_one_key, key_values, rows_for, sole_batch, without_uuids
 from marble.database.backend import AskingBackend, PromptBackend
@@ -269,30 +268,14 @@ class Table:
     ) -> Changes:
         """Follow what is written, with ``async for``; see `marble.database.Table.changes`. `Changes` says when it begins.
 
-        Who waits for changes needs no thread. All who follow a table without partitions, and without `until`, `timeout_s` and `before`,
-        share one stream.
+        A waiting task uses no thread.
         """
         if isinstance(since, GroupIndexes):
             since = self._plain._own_index(since, "since")
         begin = functools.partial(
             self._plain.changes, since, until=until, timeout_s=timeout_s, snapshot=snapshot, before=before
         )
-        shared = None
-        alike = until is None and timeout_s is None and not before
-        if alike and not self._plain.whole.partitioning and (since is None or type(since) is int):
-            self._calls.check_open()
-            shared = Listener(self._calls, self._shared_changes, since, bool(snapshot))
-        return Changes(self._calls, begin, cast(int | None, since), shared)
-
-    def _shared_changes(self) -> SharedChanges:
-        """Those of this table, for all who follow it."""
-        calls = self._calls
-        place = "changes", self.info.local, self.info.origin
-
-        def make() -> SharedChanges:
-            return SharedChanges(calls, self._plain.changes, lambda ended: calls.give_up(place, ended))
-
-        return calls.share(place, make)
+        return Changes(self._calls, begin, cast(int | None, since))
 
     def dataset(
         self,

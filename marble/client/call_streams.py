@@ -22,6 +22,7 @@ from marble._core.threads import acquired, between
 from marble.errors import MarbleError, OutcomeUnknownError, UnauthenticatedError, UnavailableError
 from marble.runtime import forks
 from marble.runtime.deadlines import left_s
+from marble.runtime.pool import Pool
 from marble.runtime.settling import tells_outcomes
 from marble.runtime.threads import Thread, alarm, are_greenlets
 from marble.transport.wire.calls import call_options
@@ -37,6 +38,9 @@ AGAIN_S: Final = 1.0
 
 END_S: Final = 5.0
 """How long `close` waits for the streams' threads. One of them may be in a callback of the user's."""
+
+CONNECTING_THREADS: Final = 8
+"""For subscriptions that have lost their node. Hundreds of partitions may, and would keep each other too busy to hear any node."""
 
 SILENT_S: Final = 1.0
 """Who owes answers to calls for so long, and gives none, is asked in another way, which finds out whether he is there."""
@@ -62,6 +66,7 @@ class CallStreams:
         self._places: dict[str, _Place] = {}
         self._threads: list[threading.Thread] = []
         self._closed = False
+        self.connecting = Pool("marble-changes-connect", CONNECTING_THREADS, AGAIN_S)
         self.forsaken = False
         """Whether the `Database` is gone that could close them. Its tables may be in use still."""
         weakref.finalize(self, _cancel, self._places).atexit = False
@@ -73,6 +78,13 @@ class CallStreams:
         if stream is not None and not stream.ended:
             return None if stream.silent_s > SILENT_S else stream
         return None if connected else self._begun(endpoint)
+
+    def renew(self, endpoint: str, stream: CallStream) -> None:
+        """End `stream`, so that `at` opens another one with the current credentials. Does not block."""
+        place = self._places.get(endpoint)
+        if place is not None and place.stream is stream:
+            place.stream = None
+        stream.cancel()
 
     def silent(self) -> list[tuple[str, CallStream]]:
         """Where calls have had no answer for long, and their streams."""
@@ -135,6 +147,7 @@ class CallStreams:
         with self._lock:
             self._closed = True
             places = [*self._places.values()]
+        self.connecting.end()
         for place in places:
             with place.lock:
                 if place.stream is not None:

@@ -27,14 +27,14 @@ from typing import Any, Final, Literal
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble._core.client import Followed, any_pending, forget_choices
+from marble._core.client import any_pending, forget_choices
 from marble._core.filters import columns_read, filter_batches
 from marble._core.plain import checked_table
 from marble._core.raft import decode_payload, encode_payload
 from marble._core.threads import acquired
 from marble.client.call_streams import CallStreams
-from marble.client.changes import RemoteChanges, is_too_old
-from marble.client.endpoints import FAREWELL_S, FRESH_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
+from marble.client.changes import RemoteSource
+from marble.client.endpoints import FAREWELL_S, PROBE_TIMEOUT_S, EndpointTracker, Presence
 from marble.client.leader_client import (
     ATTEMPT_TIMEOUT_S,
     BRIEF,
@@ -54,13 +54,13 @@ from marble.client.leader_client import (
 from marble.client.moving_scan import MovingScan
 from marble.client.small_reads import KEYS_MAX, PLACES_MAX, SmallReads
 from marble.client.table_writer import RemoteWriter
-from marble.client.turns import Turns
 from marble.client.watchdog import REFRESH_S, Leave, OpenScan, StreamWatchdog
 from marble.config import parse_url
 from marble.config.cluster import ENTRY_BYTES_MAX
 from marble.database import Database
 from marble.database.backend import RETRIED, AskedKeys, AskedScan, Begun, InProcessBackend, check_scan
 from marble.database.entries import USUAL_BYTES_MAX
+from marble.database.subscription import Subscription
 from marble.database.window import outcome
 from marble.database.write_gathering import size_of
 from marble.errors import (
@@ -80,12 +80,12 @@ from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import Listed, named_keys, push_down
 from marble.model.alteration import Alteration, names_agree
 from marble.model.batches import Batches, BrokenScanError, first_rows
-from marble.model.changes import ChangesRequest, ChangeStream
+from marble.model.changes import ChangesRequest
 from marble.model.definitions import WrittenDefinitions
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseAction, LeaseRequest
 from marble.model.partitioning import Division
-from marble.model.refusals import TABLE_DROPPED, is_dropped, is_of_stranger, table_dropped
+from marble.model.refusals import TABLE_DROPPED, is_of_stranger, table_dropped
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
@@ -205,8 +205,7 @@ class RemoteBackend:
         """Of a partition: the table with which it ends."""
         self._catalog_decoder = CatalogDecoder()
         self._shapes: dict[int, tuple[TableInfo, Sequence[IndexShape]]] = {}
-        self._turns = Turns()
-        self._refreshed = self._sought = -REFRESH_S
+        self._refreshed = -REFRESH_S
         self._refreshing = threading.Lock()
         self._options = options
         self.timeout_s: float | None = options.timeout_s
@@ -244,6 +243,15 @@ class RemoteBackend:
 
     def _call_on(self, streams: CallStreams) -> None:
         self._call_streams = streams
+        self._feed = RemoteSource(
+            self._group,
+            streams,
+            self._tracker,
+            self._options.timeout_s,
+            self._seek_leader,
+            self._look_around,
+            self._check_not_dropped,
+        )
         self._small_reads = SmallReads(
             self._group,
             streams,
@@ -1001,80 +1009,18 @@ class RemoteBackend:
             if isinstance(error, UnavailableError) and not is_refusal(error):
                 self._tracker.fell_silent(endpoint)
 
-    def changes(self, request: ChangesRequest) -> ChangeStream:
+    def changes(self, request: ChangesRequest) -> Subscription:
         self._check_open()
+        return Subscription(self.change_source(), request)
+
+    def change_source(self) -> RemoteSource:
+        """The change feed of this group in the cluster."""
         self._is_followed = True
-        is_plain = len(request.tables) == 1 and not request.before and not request.spans
-
-        def wait(since: int, tables: Sequence[TableInfo]) -> Followed | None:
-            leader = self._tracker.leader
-            stream = None if leader is None else self._call_streams.at(leader)
-            ids = [info.id for info in tables]
-            return stream and stream.follow(self._group, ids, ids[0] if is_plain else 0, since)
-
-        return RemoteChanges(
-            request,
-            self._follow,
-            self._watched,
-            self._options.timeout_s,
-            self._closed,
-            self._tracker,
-            wait,
-            self._applied if self._group or request.until is not None else lambda _: 0,
-            self._seek_now_and_then,
-            self._check_not_dropped,
-            self._turns,
-            find=self._small_reads.find,
-        )
+        return self._feed
 
     def _check_not_dropped(self) -> None:
         if self._dropped is not None:
             raise table_dropped(self._dropped)
-
-    def _seek_now_and_then(self, timeout_s: float) -> None:
-        """Ask who leads, unless somebody has just done so: hundreds may want to know."""
-        now = time.monotonic()
-        if now >= self._sought + FRESH_S:
-            self._sought = now
-            with contextlib.suppress(MarbleError), self._tracker.presence.searching(now + timeout_s, self._group):
-                self._seek_leader(now + timeout_s)
-
-    def _applied(self, endpoint: str) -> int:
-        """Up to which entry a node has applied, at least. Only who follows partitions, or up to some entry, has a use for it."""
-        try:
-            return int(self.ask_one(endpoint, "status", BRIEF, PROBE_TIMEOUT_S)["applied_index"])
-        except MarbleError:
-            return 0
-
-    @in_time
-    def _follow(self, ticket: bytes, closed: threading.Event) -> tuple[str, OpenScan]:
-        """Begin a stream of changes at the leader, which gives them soonest, or else at the first node that has what is asked for."""
-        without: set[str] = set()
-        deadline = until(self._options.timeout_s)
-        if self._tracker.leader is None or not self._tracker.is_fresh(self._tracker.leader):
-            try:
-                self._seek_leader(deadline)
-            except UsageError as error:
-                if not is_dropped(error):  # Else nobody leads it any more, and its last changes may be there.
-                    raise
-
-        def begin(endpoint: str, left: float) -> tuple[str, OpenScan]:
-            if closed.is_set():
-                raise UsageError("the changes are closed")
-            try:
-                return endpoint, self._do_get(endpoint, fl.Ticket(ticket), call_options(None), left, deadline)
-            except STREAM_ERRORS as failure:
-                error = from_flight_error(failure, peer=endpoint)
-                if not (is_too_old(error) or (self._group and is_dropped(error))):
-                    raise error from None
-                # Who is asked again shows that all have had their turn: nodes without the partition say neither.
-                others = (each for each in self._tracker.candidates() if each != endpoint)
-                if endpoint in without or all(each in without or self._tracker.is_silent(each) for each in others):
-                    raise error from None
-                without.add(endpoint)
-                raise UnavailableError(str(error)) from None
-
-        return self._call(begin, watched=True)
 
     def _replicas(self, consistency: str) -> tuple[str, ...] | None:
         """Whom to ask: about one replica's own state only those whom the user named."""
@@ -1109,6 +1055,7 @@ class RemoteBackend:
             return
         puts = self._end_puts(timeout_s)
         self._close_sessions([*(put.session for put in puts), self._leader_client.session])
+        self._feed.close()
         self._own_calls.close()
         self._closed.set()
         forget_choices()

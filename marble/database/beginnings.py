@@ -18,8 +18,9 @@ from typing import Final
 
 from marble._core.threads import acquired
 from marble.database.partitions import Partitions
+from marble.database.subscription import Subscription
 from marble.errors import UnavailableError
-from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream
+from marble.model.changes import ChangesRequest, ChangeStep
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import left_s, within
 from marble.runtime.settling import is_calling_back
@@ -27,7 +28,7 @@ from marble.runtime.settling import is_calling_back
 PATIENCE: Final = 1.1
 """For so many timeouts a follower waits for his turn, and then does without: a little longer than who has it needs to fail."""
 
-Streams = dict[int, ChangeStream]
+Streams = dict[int, Subscription]
 
 
 class _Crowd:

@@ -17,21 +17,25 @@ from typing import Protocol, Self, runtime_checkable
 import pyarrow as pa
 
 from marble.database.backend import Backend, check_count
-from marble.database.followed_streams import NoNews, PolledStream
+from marble.database.subscription import Subscription, Wake
 from marble.errors import UsageError
-from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, change_schema
+from marble.model.changes import ChangesRequest, ChangeStep, change_schema
 from marble.model.schema import TableInfo
 from marble.runtime.deadlines import TIMEOUT_MAX_S
 from marble.runtime.pool import Pool
 from marble.runtime.threads import Outcome, set_aside
 
 
+class NotReady(Exception):
+    """A step of a task's subscription would have to wait: see `Following._wake`."""
+
+
 @runtime_checkable
 class FollowedBackend(Protocol):
     """A `Backend` that can give the changes of tables."""
 
-    def changes(self, request: ChangesRequest) -> ChangeStream:
-        """Begin to follow them. Raises as `ChangeStream`, and UsageError if an index lies beyond the log."""
+    def changes(self, request: ChangesRequest) -> Subscription:
+        """Subscribe. Raises as `Subscription`."""
         ...
 
 
@@ -64,8 +68,8 @@ class Following:
     """
 
     _broken = _closed = False
-    _blocks = True
-    """Else a step raises `NoNews` where it would wait. To be set before the first one."""
+    _wake: Wake | None = None
+    """If set, a step never blocks: it raises `NotReady`, and this is called when it is worth trying again."""
     _mending: Future[None] | None = None
     _mender: Pool | None = None
 
@@ -77,7 +81,7 @@ class Following:
         self._backend, self._request = backend, request
         self._deadline = deadline_of(request.timeout_s)
         stream = backend.changes(request)
-        self._stream: ChangeStream | PolledStream = stream
+        self._stream = stream
         self._index = stream.index
 
     @property
@@ -101,15 +105,14 @@ class Following:
         raise StopIteration
 
     def _step(self) -> ChangeStep | None:
-        if not self._blocks and not isinstance(self._stream, PolledStream):
-            self._stream = PolledStream(self._stream)
-            if self._closed:
-                self._stream.close()
         try:
-            return next(self._stream, None)
-        except NoNews:
+            step = self._stream.wait() if self._wake is None else self._stream.poll(self._wake)
+        except StopIteration:
+            return None
+        if step is None:
             self._broken = False
-            raise
+            raise NotReady
+        return step
 
     def _mend(self) -> None:
         """Wait for `_begin_again`, or for `close`."""
@@ -118,11 +121,13 @@ class Following:
             mending: Future[None] = Outcome()
             mender.submit(partial(self._mend_aside, mending))
             self._mending = mending
-            if not self._blocks:
+            if self._wake is not None:
                 # Thousands may follow so, and none is to keep a thread.
                 self._mender = None
                 mender.end()
-                raise NoNews(lambda wake: mending.add_done_callback(lambda _: wake()))
+        if (wake := self._wake) is not None and self._mending is not None and not self._mending.done():
+            self._mending.add_done_callback(lambda _: wake())
+            raise NotReady
         try:
             if self._mending is not None and not self._closed:
                 with contextlib.suppress(CancelledError):

@@ -17,13 +17,14 @@ import pyarrow as pa
 
 from marble.database.backend import check_count
 from marble.database.beginnings import begin_together
-from marble.database.changes import Changes, Following, deadline_of, left_until
-from marble.database.followed_streams import FollowedStreams
+from marble.database.changes import Changes, Following, NotReady, deadline_of, left_until
 from marble.database.indexes import index_in
+from marble.database.partition_subscriptions import PartitionSubscriptions
 from marble.database.partitions import Partitions
 from marble.database.positions import is_foreign, log_index
+from marble.database.subscription import Subscription
 from marble.errors import ForbiddenError, UnauthenticatedError, UnavailableError, UsageError
-from marble.model.changes import ChangesRequest, ChangeStep, ChangeStream, change_schema
+from marble.model.changes import ChangesRequest, ChangeStep, change_schema
 from marble.model.followed_ranges import Begin, FollowedRanges
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
@@ -77,7 +78,7 @@ def positions(table: TableInfo, given: object, what: str) -> list[int | None]:
 class MovingKeys(Protocol):
     """What `PartitionChanges` needs where partitions have ranges of keys. It knows nothing of the iterator."""
 
-    def begin(self, begin: Begin) -> ChangeStream:
+    def begin(self, begin: Begin) -> Subscription:
         """Follow a partition. It may take long."""
         ...
 
@@ -91,7 +92,7 @@ class BegunStreams(NamedTuple):
     and how the others come to be.
     """
 
-    streams: Mapping[int, ChangeStream]
+    streams: Mapping[int, Subscription]
     followed: FollowedRanges | None = None
     keys: MovingKeys | None = None
 
@@ -134,10 +135,10 @@ class FollowedPartitions(Following):
         self._positions = known if self._followed is None else self._followed.positions
         self._given = self._positions.copy()
         self._left = len(streams)
-        self._streams = FollowedStreams(None if self._keys is None else self._keys.ranges)
+        self._streams = PartitionSubscriptions(None if self._keys is None else self._keys.ranges)
         self._forget_streams = close_with(self, self._streams)
         for number, stream in streams.items():
-            self._streams.follow(number, stream)
+            self._streams.add(number, stream)
 
     def _begin_again(self) -> None:
         self._forget_streams()
@@ -159,11 +160,12 @@ class FollowedPartitions(Following):
         if self._failure is not None:
             raise self._failure
         old = 0 if self._broken or self._is_asked else self._streams.ready
-        self._is_asked = not self._blocks
+        self._is_asked = self._wake is not None
         if self._broken:
             self._mend()
         while self._left and not self._closed:
-            self._streams.wait(self._blocks)
+            if not self._streams.wait(self._wake):
+                raise NotReady
             self._broken = True
             try:
                 found = shape(self._take_next())
@@ -202,7 +204,7 @@ class FollowedPartitions(Following):
             self.close()
             self._failure = error
             raise
-        self._streams.go_on(number)
+        self._streams.resume(number)
         return {id_: _with_partition(batch, number) for id_, batch in batches.items()}
 
     def _take(self, number: int, step: ChangeStep, ranges: KeyRanges | None) -> Mapping[int, pa.RecordBatch]:
@@ -214,7 +216,7 @@ class FollowedPartitions(Following):
         batch, begun = self._followed.take(number, step, ranges)
         for begin in begun:
             self._left += 1
-            self._streams.follow_later(begin.partition, partial(self._keys.begin, begin))
+            self._streams.add_later(begin.partition, partial(self._keys.begin, begin))
         return {} if batch is None else {self._origin: batch}
 
     def close(self) -> None:

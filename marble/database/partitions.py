@@ -57,12 +57,13 @@ from marble.database.outcomes import PartialOutcomes, all_found
 from marble.database.pruning import pruned_by_hash, pruned_by_range
 from marble.database.single_rows import Part, SingleRows
 from marble.database.spread_changes import SpreadChanges
+from marble.database.subscription import Subscription
 from marble.database.window import attempted
 from marble.database.write_gathering import Divided, WriteGathering
 from marble.errors import MarbleError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.alteration import Alteration, names_agree, to_promise
 from marble.model.batches import Batches, first_rows
-from marble.model.changes import ChangesRequest, ChangeStream
+from marble.model.changes import ChangesRequest
 from marble.model.definitions import WrittenDefinitions
 from marble.model.joint_changes import CATALOG_GROUP, needs_catalog
 from marble.model.key_ranges import KeyRanges
@@ -991,9 +992,9 @@ class Partitions:
         return all(names_agree(*pair) for pair in itertools.combinations(read, 2))
 
     @in_time
-    def changes(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, ChangeStream]:
+    def changes(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, Subscription]:
         """The changes of some partitions of `table`, and of those that lie together with it, as `requests` say."""
-        begun: dict[int, ChangeStream] = {}
+        begun: dict[int, Subscription] = {}
         failed = Event()
 
         def begin(number: int) -> None:
@@ -1014,7 +1015,7 @@ class Partitions:
             raise
         return begun
 
-    def _follow(self, table: TableInfo, number: int, request: ChangesRequest) -> ChangeStream:
+    def _follow(self, table: TableInfo, number: int, request: ChangesRequest) -> Subscription:
         """The changes of one partition. Who names an entry also gets those of a table that is gone."""
         try:
             backend = cast(FollowedBackend, self.part(table, number).backend)

@@ -8,8 +8,9 @@ from marble.database.beginnings import begin_together
 from marble.database.changes import deadline_of, left_until
 from marble.database.partition_changes import Beginning, BegunStreams
 from marble.database.partitions import Partitions
+from marble.database.subscription import Subscription
 from marble.errors import UsageError
-from marble.model.changes import ChangesRequest, ChangeStream
+from marble.model.changes import ChangesRequest
 from marble.model.followed_ranges import NOT_YET, Begin, FollowedRanges, is_restored, unfollowed
 from marble.model.key_ranges import KeyRanges, KeySpan
 from marble.model.refusals import is_dropped
@@ -36,10 +37,10 @@ class FollowedKeys:
         self._before = before
         self._known: KeyRanges | None = None
 
-    def begin(self, begin: Begin) -> ChangeStream:
+    def begin(self, begin: Begin) -> Subscription:
         return self.begin_all([begin])[begin.partition]
 
-    def begin_all(self, begun: Iterable[Begin]) -> dict[int, ChangeStream]:
+    def begin_all(self, begun: Iterable[Begin]) -> dict[int, Subscription]:
         """Follow some partitions, several at a time."""
         left_s = left_until(self._deadline)
         requests = {
@@ -56,9 +57,9 @@ class FollowedKeys:
             known = self._known = self._partitions.ranges_after(self._table, splits)
         return known
 
-    def begin_now(self) -> dict[int, ChangeStream]:
+    def begin_now(self) -> dict[int, Subscription]:
         """Follow what is written from now on."""
-        begun: dict[int, ChangeStream] = {}
+        begun: dict[int, Subscription] = {}
         missing: Sequence[int] = self.ranges(0).owners
         try:
             while missing:

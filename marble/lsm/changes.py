@@ -32,9 +32,6 @@ from marble.types import EntryKind
 
 _INDEX_TYPE: Final = pa.int64()
 
-CERTAIN: Final = KnownOutcomes(frozenset(), {}, {})
-"""Of plain writes that were sure to take effect."""
-
 
 class TableChanges:
     """Puts together what happened to one table, in its order. One thread.
@@ -221,7 +218,7 @@ def changes_in(
 def _forget_earlier(name: str, index: int, tables: Mapping[int, TableChanges], known: KnownOutcomes) -> None:
     """Entry `index` dropped a table called `name`: who followed that one follows another one of the same name now."""
     for changes in tables.values():
-        itself = any(known.dropped.get(each.id) == index for each in changes.info.definitions)
+        itself = any(known.dropped.get(each.id, index + 1) <= index for each in changes.info.definitions)
         if changes.info.name == name and not itself:
             changes.add_range(b"", None, index)
 

@@ -1,4 +1,4 @@
-"""Changes of tables on their way to who follows them: what is asked for, and in which form they come.
+"""The change feed's requests, and the form in which changes come.
 
 A change is a row of `change_schema`: the columns of the table, all nullable, and
 
@@ -11,24 +11,25 @@ column                type      what
 ``_marble_end``        binary   of a range: the first key behind it, null if it has no end
 ====================  ========  ================================================================================================
 
-Who asks for it has `BEFORE`, too, ahead of these: a struct of the table's columns, with the row that was there; null if there was none.
+With ``before``, `BEFORE` comes ahead of these: a struct of the table's columns, with the row that was there; null if there was none.
 Then a row is what the change left, also in tables with merge operators, and a range that was deleted is a `DELETE` of each of its rows.
 What is left of `DELETE_RANGE` says that everything begins anew.
 
 A change comes in the columns that the table had when it was made. Where they change there is an `ALTER` first.
 
-Rule 1: an entry is given out whole, in one batch. So the index up to which somebody was given everything is one to go on from.
+Invariant: an entry is never split over two steps. So the log index of a step is a position to resume from.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final, Protocol
+from enum import IntEnum
+from typing import Final
 
 import pyarrow as pa
 
-from marble.errors import UsageError
+from marble.errors import UnavailableError, UsageError
 from marble.model.key_ranges import KeySpan
 from marble.model.schema import TableInfo
 
@@ -55,7 +56,29 @@ _FIELDS: Final = (
 
 
 NOT_KEPT: Final = "are not kept any more"
-"""Stands in the `UsageError` of who does not have the changes that are wanted: another node may."""
+"""Part of the `UsageError` of a replica that has purged the changes. Another one may have them."""
+
+
+def is_too_old(error: BaseException) -> bool:
+    """Whether `error` says `NOT_KEPT`."""
+    return isinstance(error, UsageError) and NOT_KEPT in str(error)
+
+
+class FeedEnded(UnavailableError):
+    """The node or the connection that served a subscription was closed."""
+
+
+class FetchKind(IntEnum):
+    """What one request of a subscription asks for."""
+
+    STEP = 0
+    """The next changes after ``since``, once there are any."""
+    BEGIN = 1
+    """The position at which the subscription starts, at once. If it has no index, a snapshot follows."""
+    SNAPSHOT = 2
+    """The next part of a snapshot, or the start of one for a subscriber that has fallen too far behind."""
+    HEAD = 3
+    """The last committed log index, confirmed by the leader."""
 
 
 def change_schema(table: TableInfo, before: bool = False) -> pa.Schema:
@@ -65,7 +88,7 @@ def change_schema(table: TableInfo, before: bool = False) -> pa.Schema:
 
 
 def check_before(table: TableInfo) -> None:
-    """Raise UsageError if nobody knows what changes of `table` replaced."""
+    """Raise UsageError if `table` keeps no before-images."""
     if not table.options.keep_before:
         raise UsageError(
             f"table {table.name!r} does not keep what its changes replace: make it with create_table(..., keep_before=True) to follow it "
@@ -94,7 +117,9 @@ class ChangesRequest:
     before
         Say what each change replaced, as `change_schema` does.
     first
-        Where another stream of this request has just begun. This one may begin there, too, without asking a node.
+        Where another subscription with this request has just begun. This one begins there, too, without asking a node.
+    kind, from_start
+        Set by a subscription in its fetches. ``from_start``: it began at entry 0, so it has no rows of an earlier table of the same name.
     """
 
     tables: tuple[TableInfo, ...]
@@ -105,6 +130,8 @@ class ChangesRequest:
     spans: bool = False
     before: bool = False
     first: ChangeStep | None = None
+    kind: FetchKind = FetchKind.STEP
+    from_start: bool = False
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -119,55 +146,3 @@ class ChangeStep:
     batches: Mapping[int, pa.RecordBatch]
     index: int | None
     span: KeySpan | None = None
-
-
-class ChangeStream(Protocol):
-    """Steps without gaps, which one thread takes one after the other. It ends as the request says, or when it is closed."""
-
-    @property
-    def index(self) -> int | None:
-        """That of the last step; before the first, where it begins."""
-        ...
-
-    @property
-    def span(self) -> KeySpan | None:
-        """If that was asked for, and nothing but what is to come: the partition's keys where it begins."""
-        ...
-
-    def __next__(self) -> ChangeStep:
-        """The next step, once there is one. It may be empty.
-
-        Raises
-        ------
-        StopIteration
-            There are no more.
-        UsageError
-            What would come next is not kept any more.
-        UnavailableError
-            Nobody can give more now.
-        """
-        ...
-
-    def close(self) -> None:
-        """End it, also for who waits for a step. Any thread; idempotent."""
-        ...
-
-    # For who follows many with few threads. All of this is the taker's, and waits for nobody.
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether the next step, or the end, is there already: who fetches it does not wait for news."""
-        ...
-
-    @property
-    def deadline(self) -> float:
-        """When it is to be woken if it rests, by ``time.monotonic()``; infinite: never."""
-        ...
-
-    def rest(self, wake: Callable[[], None]) -> bool:
-        """Have `wake` called once, on any thread, when there may be a step. False: a thread has to wait for it."""
-        ...
-
-    def take_ready(self) -> ChangeStep | None:
-        """The next step after `wake`, which may be empty. None: a thread has to wait for it."""
-        ...

@@ -1,21 +1,14 @@
-"""Changes of tables, read out of the log of a node in this process.
+"""A cursor over the applied entries of one Raft group, which turns them into changes of tables.
 
-Rule 1: entries are read when somebody asks for them, some MiB at a time, and given out whole: who is slow costs the log's files, which
-stay no longer for it.
-Rule 2: only what was applied here is given out, and only if it took effect (`marble.lsm.outcomes`).
-Rule 3: the rows that a partition is given before its range of keys opens are no changes, nor is anything else up to then. Those of a
-restored table nobody has had from elsewhere: its changes are kept from then on.
-Rule 4: a partition that has ended with the drop of its tables is read as one that runs, and has nothing to be confirmed.
+It reads the log on demand, so a slow subscriber costs no memory and does not delay purging. An entry appears only if it took effect
+(`marble.lsm.outcomes`). The rows that a partition gets before its range of keys opens are copies, and do not appear. The changes of a
+restored table begin after the restore.
 """
 
 from __future__ import annotations
 
-import contextlib
-import math
-import time
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Final, Protocol
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -26,114 +19,49 @@ from marble.lsm import payload
 from marble.lsm.changes import TableChanges, changes_in
 from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView
-from marble.model.changes import DROP, NOT_KEPT, ChangesRequest, ChangeStep, check_before
+from marble.model.changes import DROP, NOT_KEPT, ChangesRequest, ChangeStep, FeedEnded, FetchKind, check_before
 from marble.model.key_ranges import KeySpan
 from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo
-from marble.node.shared_reads import ReadableLog, SharedReads
+from marble.node.entry_cache import ReadableLog
 from marble.types import INDEX_MAX, EntryKind
 
-READ_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Of payloads that are read at a time, unless a single entry has more."""
-
-FIRST_BEAT_S: Final = 0.02
-"""The first beats come sooner: most clients go on by a call at once, and only a message shows that their stream's thread may end."""
-
+READ_BYTES_MAX: Final = 1024 * 1024
 READ_ENTRIES_MAX: Final = 2048
-TRANSACTIONS_BYTES_MAX: Final = 256 * 1024
-"""Some small changes are decoded one by one, and a client that hears nothing meanwhile asks for the same again. So less is read at first,
-and where there are transactions."""
+"""Of the entries of one step, unless a single one is larger. A client's other requests wait while a step is sent."""
 
 
-class FollowedNode(Protocol):
-    """What `LocalChanges` needs of a `marble.node.node.Node`."""
+class ChangeCursor:
+    """Reads what `request` asks for from the `log` of `group`, as far as `machine` has applied it. One thread; it never waits for entries.
 
-    @property
-    def log(self) -> ReadableLog: ...
-
-    @property
-    def failure(self) -> BaseException | None: ...
-
-    @property
-    def is_elsewhere(self) -> bool: ...
-
-    def decides_alone(self, group: int) -> bool: ...
-
-    def attentive(self, group: int) -> contextlib.AbstractContextManager[None]: ...
-
-    def catch_up(self, group: int) -> None: ...
-
-    def dropped_machine(self, group: int) -> TableMachine | None: ...
-
-
-class LocalChanges:
-    """A `marble.model.changes.ChangeStream` of a node in this process.
-
-    Parameters
+    Attributes
     ----------
-    node, group, machine
-        Whose log is read, which group of it, and what it is applied to.
-    request
-        What is wanted.
-    confirm
-        Waits until this node has applied all that was acknowledged anywhere.
-    beat_s
-        There is an empty step when nothing happened for so long. None: steps come with news only.
-    check_end
-        Raises if the log has ended for a reason that is not to look like the end of the changes.
+    index
+        The position: that of the last step, or the start. None during a snapshot.
+    span
+        With ``request.spans`` and without ``since``: the partition's keys at the start.
 
     Raises
     ------
     UsageError
-        What is wanted is not kept any more, or not there yet.
-    UnavailableError
-        The node has stopped, or `confirm` raised it.
+        The changes are not kept any more, or ``request.since`` is not applied yet.
     """
 
-    def __init__(
-        self,
-        node: FollowedNode,
-        group: int,
-        machine: TableMachine,
-        request: ChangesRequest,
-        confirm: Callable[[], None],
-        *,
-        beat_s: float | None = None,
-        check_end: Callable[[], None] = lambda: None,
-    ) -> None:
-        self.complete = False
-        """Whether it ended because there is no more to come, as the request says."""
+    def __init__(self, log: ReadableLog, group: int, machine: TableMachine, request: ChangesRequest) -> None:
         self.span: KeySpan | None = None
-        self.shared: SharedReads | None = None
-        """What others have read of the group, if there may be many."""
-        self._node = node
+        self._log = log
         self._group = group
         self._machine = machine
         self._outcomes = machine.outcomes
-        self._outcomes.followed = True
-        self._beat_s = beat_s
-        self._pause_s = FIRST_BEAT_S
-        self._check_end = check_end
-        # Without any time to wait, it has just been confirmed.
-        self._catch_up = confirm if request.timeout_s else lambda: node.catch_up(group)
-        self._closed = False
-        self._attention: deque[contextlib.AbstractContextManager[None]] = deque()
-        """What is entered while it rests. Whoever takes it out leaves it."""
         self._until = INDEX_MAX if request.until is None else request.until
-        self.deadline = math.inf if request.timeout_s is None else time.monotonic() + request.timeout_s
         self._snapshot = request.snapshot
         self._spans = request.spans
         self._before = request.before
         for info in request.tables if request.before else ():
             check_before(info)
-        self._resumed = bool(request.since)
-        self._reads_little = True
-        since = request.since
-        self._unless_dropped(lambda: node.decides_alone(group))  # raises if it has stopped
-        with node.attentive(group):  # So that what is written from now on comes at once.
-            if since is None or request.timeout_s is not None or since > machine.applied_index:
-                self._unless_dropped(confirm)
-        last = machine.applied_index
+        self._is_new = request.kind is FetchKind.BEGIN
+        self._resumed = bool(request.since) and not request.from_start
+        since, last = request.since, machine.applied_index
         if since is not None and since > last:
             raise UsageError(f"there is no entry {since} yet: the last one is {last}")
         if since is None and not request.snapshot:
@@ -149,15 +77,39 @@ class LocalChanges:
         }
         for info in request.tables if request.since is None else ():
             if info.id not in self._tables:
-                raise table_dropped(info.name)  # Who names no entry has not seen it go, and no `drop` would tell him.
+                raise table_dropped(info.name)  # Without a position, no `drop` would tell the subscriber.
         self._state: Iterator[ChangeStep] = iter(())
         self.index = since
         if not self._tables:
             self.index = last  # Nothing will ever come.
         elif since is None or begin is None or (begin < self._floor and self._past_idle(begin) is None):
             self._start_over()
-        elif begin == since < last:
+        elif begin == since < min(last, self._until):
             self._state = self._alter(since + 1)
+
+    @property
+    def tables(self) -> list[int]:
+        """The ids in the request of the tables that have not been dropped by `index`."""
+        return [*self._tables]
+
+    @property
+    def ids(self) -> list[int]:
+        """All ids by which entries may name these tables."""
+        return [info.id for changes in self._tables.values() for info in changes.info.definitions]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether no more steps follow."""
+        return self.index is not None and (self.index >= self._until or not self._tables)
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether the next step needs another applied entry."""
+        return self.index is not None and self.index >= self._outcomes.last
+
+    def skip_to(self, index: int) -> None:
+        """Move past the entries up to `index`, which name none of `ids`."""
+        self.index = max(self.index or 0, index)
 
     def columns_of(self, table: TableInfo) -> TableInfo:
         """The definition of `table`, one of those that are followed, in whose columns the next step is."""
@@ -165,105 +117,34 @@ class LocalChanges:
         return table if changes is None else changes.info
 
     def __next__(self) -> ChangeStep:
-        while not self._closed:
-            step = next(self._state, None) or self._next_entries()
-            if step is not None:
-                self.index = step.index
-                return step
-        raise StopIteration
+        """The next step. It is empty if the entries that were read changed nothing, or if there are none yet.
 
-    @property
-    def is_behind(self) -> bool:
-        if self.index is None or self.index >= self._until or time.monotonic() >= self.deadline:
-            return True
-        outcomes = self._outcomes
-        return self._closed or outcomes.ended or bool(outcomes.halted) or not self._tables or self._node.is_elsewhere
-
-    def rest(self, wake: Callable[[], None]) -> bool:
-        if self.index is None or self.is_behind:
-            return False
-        attentive = self._node.attentive(self._group)
-        attentive.__enter__()
-        self._attention.append(attentive)
-        if self._closed:
-            self._leave_attention()
-        self._outcomes.call_after(self.index, wake)
-        return True
-
-    def take_ready(self) -> ChangeStep | None:
-        if not self._node.is_elsewhere:
-            self._leave_attention()
-        if self.index is None or self.is_behind:
-            return None
-        if self._outcomes.last <= self.index:
-            return ChangeStep({}, self.index)
-        try:
-            step = next(self._state, None) or self._next_entries()
-        except StopIteration:
-            return None
-        if step is not None:
-            self.index = step.index
+        Raises StopIteration once it `is_complete`, UsageError if the entries are purged, and UnavailableError if none will come.
+        """
+        while (step := next(self._state, None) or self._next_entries()) is None:
+            continue
+        self.index = step.index
         return step
 
-    def close(self) -> None:
-        self._closed = True
-        if not self._node.is_elsewhere:  # A lock that a forked child has may never be given back.
-            self._leave_attention()
-            self._outcomes.wake()
-
-    @property
-    def _is_cut_off(self) -> bool:
-        """Whether no more of the log can be read here."""
-        return self._outcomes.ended and self._node.dropped_machine(self._group) is not self._machine
-
-    def _unless_dropped(self, ask: Callable[[], object]) -> None:
-        """`ask` the group, which may have ended by Rule 4."""
-        try:
-            ask()
-        except UnavailableError:
-            if self._node.dropped_machine(self._group) is not self._machine:
-                raise
-
-    def _leave_attention(self) -> None:
-        with contextlib.suppress(IndexError):
-            self._attention.pop().__exit__(None, None, None)
-
     def _next_entries(self) -> ChangeStep | None:
-        """The step after `index`, once there is one; None if there was another reason to wake up. Raises StopIteration at the end."""
-        if self._node.is_elsewhere:
-            self._node.decides_alone(self._group)  # raises: nothing will ever come in a forked child
+        """The step after `index`; None if a snapshot comes in its place."""
         outcomes, index = self._outcomes, self.index
         assert index is not None
-        if time.monotonic() >= self.deadline:
-            if not outcomes.ended:
-                self._unless_dropped(self._catch_up)  # All that was acknowledged by now is to come.
-            self._until, self.deadline = min(self._until, self._machine.applied_index), math.inf
-        if index >= self._until or not self._tables:
-            self.complete = True
+        if self.is_complete:
             raise StopIteration
         opening = self._opening([changes.info for changes in self._tables.values()], index)
         if opening > index:
             for changes in self._tables.values():
                 changes.become(self._known(changes.info, opening) or changes.info)
             return ChangeStep({}, min(opening, self._until))
-        if self._is_cut_off or (outcomes.ended and index >= outcomes.last):
-            if self._node.failure is not None:
-                self._node.decides_alone(self._group)  # raises it
-            self._check_end()
-            raise StopIteration
+        ended = outcomes.ended  # First: more may be applied until then.
         if index < (last := outcomes.last):
             self._state = self._alter(index + 1)
             return next(self._state, None) or self._read(index + 1, min(last, self._until) + 1)
+        if ended:
+            raise FeedEnded("this replica applies no more entries")
         if why := outcomes.halted:
             raise UnavailableError(why)
-        left_s = None if self.deadline == math.inf else max(0.0, self.deadline - time.monotonic())
-        beat_s = None if self._beat_s is None else min(self._beat_s, self._pause_s)
-        beats = beat_s is not None and (left_s is None or beat_s < left_s)
-        with self._node.attentive(self._group):
-            news = outcomes.wait(index, beat_s if beats else left_s, lambda: self._closed)
-        if news or not beats:
-            return None
-        self._pause_s = 4 * (beat_s or 0.0)
         return ChangeStep({}, index)
 
     def _opening(self, tables: Sequence[TableInfo], index: int) -> int:
@@ -323,7 +204,7 @@ class LocalChanges:
         try:
             entries = None if first <= self._floor else self._entries(first, end)
         except InvariantError, UsageError:
-            if not self._is_cut_off and first > self._floor:
+            if first > self._floor:
                 raise
             entries = None
         span = None
@@ -335,8 +216,6 @@ class LocalChanges:
         if entries is not None and known is not None and self._before:
             replaced = self._outcomes.replaced.between(first, first + entries.num_rows, origins)
         if entries is None or known is None or (self._before and replaced is None):
-            if self._is_cut_off:
-                return None
             if (floor := self._past_idle(first - 1)) is not None:
                 return ChangeStep({}, min(floor, end - 1))
             self._start_over()
@@ -346,20 +225,13 @@ class LocalChanges:
         return ChangeStep(found, first + entries.num_rows - 1, span)
 
     def _entries(self, first: int, end: int) -> pa.RecordBatch:
-        """As many as make a step soon."""
-        bytes_max = min(READ_BYTES_MAX, TRANSACTIONS_BYTES_MAX) if self._reads_little else READ_BYTES_MAX
-        log, asked = self._node.log, (self._group, first, min(end, first + READ_ENTRIES_MAX), bytes_max)
-        entries = log.read(*asked) if self.shared is None else self.shared.read(log, *asked)
-        self._reads_little = first + entries.num_rows == end or any(
-            kind in payload.TOGETHER for kind in entries.column("kind").unique().to_pylist()
-        )
-        return entries
+        return self._log.read(self._group, first, min(end, first + READ_ENTRIES_MAX), READ_BYTES_MAX)
 
     @property
     def _floor(self) -> int:
         """All after this entry is kept."""
         replaced = self._outcomes.replaced.floor if self._before else 0
-        return max(self._outcomes.floor, replaced, self._restored, self._node.log.first_index(self._group) - 1)
+        return max(self._outcomes.floor, replaced, self._restored, self._log.first_index(self._group) - 1)
 
     def _past_idle(self, index: int) -> int | None:
         """`_floor`, if that lies behind `index`, and nothing was done in between."""
@@ -377,12 +249,17 @@ class LocalChanges:
     def _known(self, info: TableInfo, since: int | None) -> TableInfo | None:
         """What a table was after entry `since`; None if no changes of it come.
 
-        Raises UsageError if it went too long ago for anybody to know.
+        Raises UsageError if it went too long ago.
         """
         found = self._outcomes.dropped(info.id)
         if found is not None and since is not None and since >= found[0]:
             return None
-        present = self._present(info)
+        try:
+            present = self._present(info)
+        except UsageError:
+            if self._is_new or (since is not None and since >= self._outcomes.floor):
+                raise
+            return info  # Its drop was purged before this subscriber read it. A snapshot tells it.
         if since is None:
             return present
         return next(

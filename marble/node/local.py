@@ -31,6 +31,7 @@ from marble.database import Backend, Database, check_scan
 from marble.database.backend import Begun
 from marble.database.partitions import Partitions
 from marble.database.rows import conform_keys, conform_rows
+from marble.database.subscription import Failover, Subscription
 from marble.database.window import LATE_CAUSES, outcome
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.lsm import payload
@@ -50,8 +51,8 @@ from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
-from marble.node.changes import LocalChanges
 from marble.node.checkpointing import place_whole
+from marble.node.feed import LocalSource
 from marble.node.held_reads import at_moment, read_settled
 from marble.node.local_writes import LocalTransactions, LocalWriter
 from marble.node.node import GROUP, Node
@@ -511,20 +512,15 @@ class LocalBackend:
             read_settled(self.node, self.group, machine, id_)
         return machine.read_all(ids)
 
-    def changes(self, request: ChangesRequest, *, beat_s: float | None = None) -> LocalChanges:
+    def changes(self, request: ChangesRequest, failover: Failover | None = None) -> Subscription:
         self._check_open()
-        local = request.tables[0].local
-        group = LOCAL_GROUP if local else self.group
-        machine = self._machine_of(local)
-        confirm, check_end = partial(self.confirm, group), partial(self._check_end, request.tables[0].name)
-        try:
-            if not local and self.node.dropped_machine(group) is None:
-                self.await_definition(max(table.id for table in request.tables))
-            return LocalChanges(self.node, group, machine, request, confirm, beat_s=beat_s, check_end=check_end)
-        except UnavailableError:
-            if machine.outcomes.ended:  # The group may have gone since it was looked up.
-                check_end()
-            raise
+        return Subscription(self.change_source(request.tables[0]), request, failover)
+
+    def change_source(self, table: TableInfo) -> LocalSource:
+        """The feed of the group that has `table`."""
+        group = LOCAL_GROUP if table.local else self.group
+        confirm, check_end = partial(self.confirm, group), partial(self._check_end, table.name)
+        return LocalSource(self.node.feed, self.node, group, self._machine_of(table.local), confirm, check_end)
 
     def _check_end(self, table: str) -> None:
         """A group has ended. A node without peers gives no partition away: unless it stops, the table was dropped."""

@@ -29,6 +29,7 @@ from marble.lsm.machine import TableMachine
 from marble.model.machine import StateMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.node.engine import Engine
+from marble.node.feed import ChangeFeed
 from marble.node.first_election import FirstElection
 from marble.node.handover import Handover
 from marble.node.held_views import HeldViews
@@ -156,7 +157,7 @@ class Node:
         self._random = random or SystemRandom()
         self._peers: dict[int, str] = {}
         self._places = PeerPlaces(options.endpoints, 2 * options.election_ticks * options.tick_ms / 1000)
-        self._watch_lock = threading.RLock()  # Who follows changes may be collected while it is held.
+        self._watch_lock = threading.Lock()
         self._resources = contextlib.ExitStack()
         with starting(options.node_id), contextlib.ExitStack() as stack:
             files.make_directory("")
@@ -172,6 +173,7 @@ class Node:
             """For the transport: which directories this node and the others have."""
             self._log = Log.open(files, log_options)
             stack.callback(self._log.close)
+            self.feed = ChangeFeed(self._log)
             self._clocks = NodeClocks(options.node_id, self._clock.wall_us, self._now_us)
             self._groups = self._new_groups()
             closing = threading.Event()
@@ -352,6 +354,7 @@ class Node:
         if self.is_elsewhere:
             return
         self._engine.stop(timeout_s)
+        self.feed.close()
         self._resources.close()
 
     @property

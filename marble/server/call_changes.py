@@ -26,7 +26,6 @@ from marble.replica.futures import Committed
 from marble.runtime.deadlines import TIMEOUT_MAX_S
 from marble.server.action_bodies import AwaitLease
 from marble.server.bodies import aligned
-from marble.server.change_calls import FOLLOW, ChangeCalls
 from marble.transport.port.authentication import demand, may
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire.acks import Ack, Stamp, encode_ack
@@ -52,23 +51,17 @@ class CallChanges:
         The node, and the tables of group 0.
     context
         Of the call that is the stream.
-    subscriptions
-        Takes the calls that ask for changes of tables.
     """
 
-    def __init__(self, backend: LocalBackend, context: Any, subscriptions: ChangeCalls) -> None:
+    def __init__(self, backend: LocalBackend, context: Any) -> None:
         self._backend = backend
-        self._subscriptions = subscriptions
         self._context = context
 
-    def take(self, stream: ClientCalls, calls: Sequence[tuple[int, int, int, int, int, int, pa.Buffer]]) -> None:
+    def take(self, stream: ClientCalls, calls: Sequence[tuple[int, int, int, int, int, pa.Buffer]]) -> None:
         """See `ClientCalls`."""
-        for number, kind, group, table, session, sequence, body in calls:
+        for number, kind, group, session, sequence, body in calls:
             stamp = Stamp(session, sequence) if session else None
             try:
-                if kind == FOLLOW:
-                    self._subscriptions.take(stream, number, group, table, sequence, body)
-                    continue
                 demand(self._context, Access.WRITE, ANYWHERE)
                 backend = self._backend if group == GROUP else self._backend.replica_of(group)
                 if kind == AWAIT_LEASE:

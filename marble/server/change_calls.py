@@ -1,160 +1,191 @@
-"""Serves calls of kind 129 on the request stream from applied entries (docs/reference/flight.md, "Changes by calls")."""
+"""Serves the fetches of marble's own clients on the request stream (`marble.transport.wire.change_calls`) from the node's feed.
+
+A waiting call uses no thread. Rights are checked when a call comes, before each answer with rows, and while it waits.
+"""
 
 from __future__ import annotations
 
-import contextlib
-import struct
+import logging
 import threading
-from dataclasses import dataclass
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from marble._core.net import ClientCalls
-from marble._core.plain import plain_table
-from marble._core.raft import encode_payload, touched_tables
-from marble.errors import MarbleError, UsageError
-from marble.model.changes import INDEX, ChangesRequest, ChangeStep
-from marble.model.schema import TableInfo
-from marble.node.changes import LocalChanges
+from marble.errors import InvariantError, MarbleError, UnavailableError
+from marble.node.feed import LocalFetch
 from marble.node.local import LocalBackend
-from marble.node.node import GROUP
 from marble.runtime.later import later
-from marble.runtime.pool import Pool
-from marble.transport.port.authentication import demand, may
+from marble.server.change_streams import HEARTBEAT_S, LeaderCheck, subscribed_group, subscribed_table
+from marble.server.write_streams import abroad
+from marble.transport.port.authentication import demand_lasting
 from marble.transport.security.tokens import Access
-from marble.types import EntryKind
+from marble.transport.wire import change_calls as wire
+from marble.transport.wire.acks import Ack, encode_ack
 
-FOLLOW: Final = 129
-DONE, ENDED, QUIET = 0, 1, 4
-WINDOW_BYTES: Final = 256 * 1024
-HEARTBEAT_S: Final = 1.0
+PROGRESS_S: Final = 10.0
+"""How often a waiting client is told that its position has advanced. Each time wakes all its subscribers."""
 
-_EMPTY: Final = pa.py_buffer(b"")
+READING_MAX_S: Final = 10.0
+"""A fetch that has neither read an entry nor parked for so long is sent to another node: the disk may hang."""
+
+UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Bounds the memory of a client that sends fetches and does not read the answers."""
+
+SNAPSHOTS_MAX: Final = 4096
+"""Unfinished snapshots of one request stream. Each keeps a version of its tables."""
+
+_log = logging.getLogger("marble.server")
 
 
 @dataclass(eq=False)
 class _Call:
+    number: int
     backend: LocalBackend
-    changes: LocalChanges
-    plain: TableInfo | None
-    kinds: set[int]
-    sent: int = 0
-    taken: int = 0
-    waits: bool = False
+    check_rights: Callable[[], None]
+    leaders: LeaderCheck
+    fetch: LocalFetch | None = None
+    listener: Callable[[], None] | None = None
+    index: int = -1
+    checked: float = field(default_factory=time.monotonic)
+    """When `index` was last compared with that of the fetch."""
+    is_told: bool = False
 
 
 class ChangeCalls:
-    """The calls of one request stream. Thread-safe."""
+    """The fetches of one request stream, whose call has this `context`. Thread-safe."""
 
     def __init__(self, backend: LocalBackend, context: Any) -> None:
         self._backend = backend
         self._context = context
-        self._lock = threading.Lock()
+        self._given = backend.node.metrics.counter("changes_bytes_given")
         self._calls: dict[int, _Call] = {}
-        self._pool = Pool("marble-feed")
+        self._snapshots: dict[int, LocalFetch] = {}
+        """The last part of each unfinished snapshot, by the number of its call."""
+        self._lock = threading.Lock()
+        self._beats = False
 
-    def take(self, stream: ClientCalls, number: int, group: int, table: int, sequence: int, body: pa.Buffer) -> None:
-        """Begin a call, or take the acknowledgement or the end of an earlier one."""
+    def take(self, stream: ClientCalls, number: int, group: int, body: pa.Buffer) -> None:
+        """Start or cancel a fetch. Runs on the thread that reads the stream, and does not block."""
         self._stream = stream
+        self._snapshots.pop(number, None)
+        if (former := self._calls.get(number)) is not None:
+            self._remove(former)
+        if len(body):
+            try:
+                self._open(number, group, body)
+            except Exception as error:
+                self._calls.pop(number, None)
+                self._refuse(number, error)
+
+    def _open(self, number: int, group: int, body: pa.Buffer) -> None:
+        asked = wire.decode_fetch(body)
+        check_rights = demand_lasting(self._context, Access.READ, [name for name, _ in asked.tables])
+        backend = subscribed_group(self._backend, group)
+        call = self._calls[number] = _Call(number, backend, check_rights, LeaderCheck(backend))
         with self._lock:
-            if not sequence and len(body) >= 8:
-                self._forget(number)
-                try:
-                    self._calls[number] = call = self._open(group, table, body)
-                except MarbleError:
-                    self._end(number)
-                    return
-                stream.tell_changes(number, QUIET, call.changes.index or 0, _EMPTY)
-                self._wake(number, call)
-                if len(self._calls) == 1:
-                    later.call(self._beat, HEARTBEAT_S)
-            elif len(body) == 8 and sequence in self._calls:
-                call = self._calls[sequence]
-                (call.taken,) = struct.unpack("<Q", body)
-                if not call.waits:
-                    self._wake(sequence, call)
-            else:
-                self._forget(sequence)
+            if not self._beats:
+                self._beats = later.call(self._beat, HEARTBEAT_S)
+        start = partial(self._guarded, call, partial(self._start, call, asked))
+        if max(id_ for _, id_ in asked.tables) < backend.machine.catalog.next_id:
+            start()
+        else:
+            backend.node.feed.confirming.submit(start)
 
     def close(self) -> None:
-        """End all calls."""
+        """Cancel all fetches: the stream has ended."""
+        self._snapshots.clear()
+        for call in [*self._calls.values()]:
+            self._remove(call)
         later.cancel(self._beat)
-        self._pool.end()
+
+    def _start(self, call: _Call, asked: wire.FetchRequest) -> None:
+        # The names are those whose rights were checked; this refuses an id of another table.
+        tables = tuple(subscribed_table(call.backend, name, id_) for name, id_ in asked.tables)
+        request, after = asked.of(tables), None
+        if asked.after is not None:
+            after = self._snapshots.pop(asked.after, None)
+            if after is None or [each.origin for each in after.request.tables] != [each.origin for each in tables]:
+                raise UnavailableError("this node no longer has the rest of the snapshot: begin it again")
+            request = asked.of(after.request.tables)
+        call.fetch = (after.source if after else call.backend.change_source(tables[0])).fetch(request, after)
+        call.listener = partial(self._guarded, call, partial(self._answer, call))
+        self._answer(call)
+
+    def _guarded(self, call: _Call, work: Callable[[], None]) -> None:
+        """Do `work`, and answer `call` with what it raises."""
+        try:
+            work()
+        except Exception as error:
+            if self._remove(call):
+                self._refuse(call.number, error)
+
+    def _refuse(self, number: int, error: Exception) -> None:
+        if not isinstance(error, MarbleError):
+            _log.error("a fetch of changes failed", exc_info=error)
+            error = InvariantError(f"{type(error).__name__}: {error}")
+        self._stream.failed(number, encode_ack(Ack.of_error(abroad(error))))
+
+    def _answer(self, call: _Call) -> None:
+        """Send the step if the fetch has it, or else listen again."""
+        fetch, listener = call.fetch, call.listener
+        if fetch is None or listener is None or self._calls.get(call.number) is not call:
+            return
+        fetch.listeners.add(listener)
+        if fetch.error is not None:
+            raise fetch.error.with_traceback(None)
+        if (step := fetch.step) is None:
+            return
+        call.check_rights()
+        if self._stream.unsent_bytes > UNSENT_BYTES_MAX and step.batches:
+            raise UnavailableError("this client has not read its earlier changes yet: retry")
+        if step.index is None and len(self._snapshots) >= SNAPSHOTS_MAX:
+            raise UnavailableError(f"this client has {SNAPSHOTS_MAX:,} unfinished snapshots: finish or close some")
+        data = fetch.encoded = fetch.encoded or wire.encode_fetched(fetch.request.tables, step, fetch.tables)
+        if self._remove(call):
+            if step.index is None:
+                self._snapshots[call.number] = fetch
+            if step.batches:
+                self._given.add(len(data))
+            self._stream.tell_changes(call.number, wire.PART if step.index is None else wire.DONE, 0, data)
+
+    def _remove(self, call: _Call) -> bool:
+        """Forget `call`. Returns True once, so that it gets one last answer."""
         with self._lock:
-            for number in [*self._calls]:
-                self._forget(number)
-
-    def _open(self, group: int, table: int, body: pa.Buffer) -> _Call:
-        since, *ids = struct.unpack_from(f"<Q{(len(body) - 8) // 4}I", body)
-        backend = self._backend if group == GROUP else self._backend.replica_of(group)
-        infos = tuple(backend.machine.table(id_) for id_ in ids if id_)
-        if not infos or not backend.replica.leading_term:
-            raise UsageError("ask with a ticket")
-        for info in infos:
-            demand(self._context, Access.READ, info.name)
-        first = infos[0]
-        is_plain = table and len(infos) == 1 and first.id == ids[0] and first.span is None and plain_table(first)
-        is_plain = is_plain and (first.lineage is None or first.lineage.since <= since)
-        kinds: set[int] = {EntryKind.WRITE, EntryKind.DELETE}
-        if may(self._context, Access.READ, None):  # A transaction also holds rows of other tables.
-            kinds.add(EntryKind.TRANSACTION)
-        changes = LocalBackend.changes(backend, ChangesRequest(infos, since))
-        return _Call(backend, changes, first if is_plain else None, kinds)
-
-    def _forget(self, number: int) -> None:
-        if (call := self._calls.pop(number, None)) is not None:
-            call.changes.close()
-
-    def _end(self, number: int) -> None:
-        self._forget(number)
-        self._stream.tell_changes(number, ENDED, 0, _EMPTY)
-
-    def _wake(self, number: int, call: _Call) -> None:
-        call.waits = True
-        self._pool.submit(partial(self._send, number, call))
-
-    def _send(self, number: int, call: _Call) -> None:
-        with self._lock:
-            if self._calls.get(number) is not call:
-                return
-            if call.sent > call.taken + WINDOW_BYTES:
-                call.waits = False
-                return
-            with contextlib.suppress(MarbleError):
-                step = call.changes.take_ready()
-                is_told = step is not None and (not step.batches or self._tell(number, call, step))
-                if is_told and call.changes.rest(partial(self._wake, number, call)):
-                    return
-            self._end(number)
-
-    def _tell(self, number: int, call: _Call, step: ChangeStep) -> bool:
-        """Send the log entries of `step`. False if they alone do not say what changed."""
-        if call.plain is None or step.index is None:
-            return False
-        indexes = pc.unique(step.batches[call.plain.id][INDEX]).cast(pa.uint64())
-        first, end = indexes[0].as_py(), indexes[-1].as_py() + 1
-        entries = call.backend.node.log.read(call.backend.group, first, end, 1 << 40)
-        entries = entries.filter(pc.is_in(entries["index"], indexes))
-        former = {each.id for each in call.plain.definitions} - {call.plain.id}
-        if not call.kinds.issuperset(entries["kind"].to_pylist()) or former & (touched_tables(entries) or former):
-            return False
-        data = encode_payload(entries)
-        call.sent += len(data)
-        self._stream.tell_changes(number, DONE, step.index, data)
+            if self._calls.get(call.number) is not call:
+                return False
+            del self._calls[call.number]
+        fetch, listener = call.fetch, call.listener
+        call.fetch = call.listener = None
+        if fetch is not None and listener is not None:
+            fetch.listeners.discard(listener)
         return True
 
     def _beat(self) -> None:
-        self._pool.submit(self._tell_positions)
-
-    def _tell_positions(self) -> None:
+        self._stream.tell_changes(wire.HEARTBEAT, wire.QUIET, 0, wire.NO_PAYLOAD)
+        now = time.monotonic()
+        for call in [*self._calls.values()]:
+            self._guarded(call, partial(self._check, call, now))
         with self._lock:
-            for number, call in [*self._calls.items()]:
-                if call.backend.replica.leading_term:
-                    self._stream.tell_changes(number, QUIET, call.changes.index or 0, _EMPTY)
-                else:
-                    self._end(number)
-            if self._calls:
-                later.call(self._beat, HEARTBEAT_S)
+            self._beats = bool(self._calls or self._snapshots) and later.call(self._beat, HEARTBEAT_S)
+
+    def _check(self, call: _Call, now: float) -> None:
+        """Report the progress of a waiting call, or raise if the client should try another node."""
+        if (fetch := call.fetch) is None:
+            return
+        if not fetch.is_parked:
+            if fetch.index != call.index or call.is_told:
+                call.index, call.checked, call.is_told = fetch.index, now, False
+            elif now - call.checked > READING_MAX_S:
+                raise UnavailableError(f"this node has read no changes for {READING_MAX_S:g} s: ask another node")
+            return
+        call.leaders.check(now)
+        if not call.is_told or now - call.checked >= PROGRESS_S:
+            call.check_rights()
+            if not call.is_told or fetch.index != call.index:
+                self._stream.tell_changes(call.number, wire.QUIET, fetch.index, wire.NO_PAYLOAD)
+            call.index, call.checked, call.is_told = fetch.index, now, True

@@ -30,9 +30,11 @@ from marble.replica.futures import Committed, OfferStream
 from marble.server.call_changes import CallChanges, demand_leases
 from marble.server.call_reads import CallReads, or_elsewhere
 from marble.server.change_calls import ChangeCalls
+from marble.server.entry_calls import EntryCalls
 from marble.transport.port.authentication import demand, demand_known
 from marble.transport.security.tokens import Access
 from marble.transport.wire.acks import Stamp
+from marble.transport.wire.change_calls import FETCH, FOLLOW
 from marble.types import EntryKind
 
 SLOW_S: Final = 0.5
@@ -56,7 +58,7 @@ class ClientStreams:
         """Answer the calls of a client, until it ends the stream."""
         demand_known(context)  # Else his stream would stay open, and be of no use.
         tables = _Tables(self._backend, context)
-        with contextlib.closing(tables.subscriptions):
+        with contextlib.closing(tables.fetches), contextlib.closing(tables.entries):
             self._serve(ClientCalls(tables), reader, writer)
 
     def take_parts(self, context: Any, name: str, reader: Any, writer: Any) -> None:
@@ -173,8 +175,18 @@ class _Tables(_Lines, CallReads):
     def __init__(self, backend: LocalBackend, context: Any) -> None:
         _Lines.__init__(self, backend, context)
         CallReads.__init__(self, backend, context)
-        self.subscriptions = ChangeCalls(backend, context)
-        self.take = CallChanges(backend, context, self.subscriptions).take
+        self.fetches, self.entries = ChangeCalls(backend, context), EntryCalls(backend, context)
+        self._changes = CallChanges(backend, context)
+
+    def take(self, stream: ClientCalls, calls: Sequence[tuple[int, int, int, int, int, int, pa.Buffer]]) -> None:
+        """See `ClientCalls`."""
+        for number, kind, group, table, session, sequence, body in calls:
+            if kind == FETCH:
+                self.fetches.take(stream, number, group, body)
+            elif kind == FOLLOW:
+                self.entries.take(stream, number, group, table, sequence, body)
+            else:
+                self._changes.take(stream, [(number, kind, group, session, sequence, body)])
 
 
 def _index(begun: Future[Committed] | MarbleError, deadline: float) -> int:

@@ -13,13 +13,12 @@ from typing import Any
 
 import pyarrow.flight as flight
 
-from marble.errors import MarbleError, NotLeaderError, UnavailableError
+from marble.errors import MarbleError, UnavailableError
 from marble.model.known_cluster import check_meant
-from marble.model.partitioning import partition_of
-from marble.model.refusals import table_dropped
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
 from marble.server.caller_partitions import CallerPartitions
+from marble.server.change_streams import not_held
 from marble.server.service import TablesService
 from marble.sql.processes import QueryProcesses
 from marble.transport.link.pool import ClientPool, GroupClients
@@ -168,7 +167,7 @@ class GroupServices:
                 self._services.pop(ended)[1].stop(group_ended=True)
             known, machine = self._services.get(group), machines.get(group)
             if machine is None:
-                raise self._elsewhere(group)
+                raise not_held(self._backend, group)
             if known is not None:
                 return known[1]
             service = self._make(group)
@@ -181,19 +180,3 @@ class GroupServices:
         # What it hands on to the leader is for the same group.
         clients = GroupClients(self._clients, group)
         return TablesService(self._backend.replica_of(group), self._watch, self._credentials, clients)
-
-    def _elsewhere(self, group: int) -> MarbleError:
-        """Why this node does not answer for `group`."""
-        home, number = partition_of(group)
-        own = self._backend.node.options.node_id
-        catalog = self._backend.machine.catalog  # Once: the table may be made meanwhile.
-        info = next((each for each in catalog.tables() if each.home == home), None)
-        if info is None or info.partitioning is None or number >= info.partitioning.count:
-            if home < catalog.next_id:
-                return table_dropped()
-            return UnavailableError(f"node {own} does not know of group {group} yet: retry")
-        voters = info.partitioning.voters[number]
-        if own in voters:
-            return UnavailableError(f"node {own} is about to begin with partition {number} of {info.name!r}: retry")
-        endpoint = self._backend.node.endpoints.get(voters[0])
-        return NotLeaderError(f"node {own} does not hold partition {number} of table {info.name!r}", endpoint)

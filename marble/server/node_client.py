@@ -20,11 +20,11 @@ import pyarrow as pa
 
 from marble._core.plain import free_table
 from marble._core.rows import PlainTable
-from marble.client.changes import is_too_old
 from marble.client.client import ClientOptions, RemoteBackend
 from marble.client.endpoints import Presence
 from marble.client.leader_client import Backoff
 from marble.database.backend import AskedKeys, Begun
+from marble.database.subscription import Failover, Subscription
 from marble.database.window import outcome
 from marble.errors import (
     CorruptionError,
@@ -36,7 +36,7 @@ from marble.errors import (
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.batches import Batches
-from marble.model.changes import ChangesRequest, ChangeStream
+from marble.model.changes import ChangesRequest, is_too_old
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
 from marble.model.requests import ScanRequest, TableChange, TableCondition
@@ -46,7 +46,6 @@ from marble.node.node import GROUP
 from marble.replica.futures import IndexFuture, OfferStream, promise
 from marble.runtime.deadlines import in_time, left_s, until, within
 from marble.runtime.settling import PendingWrites, is_telling
-from marble.server.moving_changes import MovingChanges
 from marble.server.node_writer import NodeWriter
 from marble.server.ordered_writes import Leading, OrderedWrites, Send, as_unavailable
 from marble.transport.link.pool import GroupClients
@@ -458,11 +457,11 @@ class NodeClient(RemoteBackend):
         client = super().hold
         return self._read("linearizable", lambda here: here.hold(tables, query), lambda: client(tables, query))
 
-    def changes(self, request: ChangesRequest) -> ChangeStream:
+    def changes(self, request: ChangesRequest) -> Subscription:
         client, self._is_followed = super().changes, True
 
-        def follow(here: PartitionBackend) -> ChangeStream:
-            return MovingChanges(here.changes(request), request, client)
+        def follow(here: PartitionBackend) -> Subscription:
+            return here.changes(request, Failover(self.change_source, _is_about_replica))
 
         node = self._near.backend
         dropped = None if node is None else node.remains_of(self._group)
@@ -497,3 +496,8 @@ class NodeClient(RemoteBackend):
         deadline = time.monotonic() + timeout_s
         for each in writes:
             each.stop(max(0.0, deadline - time.monotonic()))
+
+
+def _is_about_replica(error: MarbleError) -> bool:
+    """Whether other nodes may have the changes that this one could not give."""
+    return isinstance(error, UnavailableError) or is_too_old(error)

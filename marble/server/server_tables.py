@@ -18,18 +18,19 @@ import pyarrow as pa
 from marble.client.client import RemoteBackend
 from marble.database import Backend, Database
 from marble.database.backend import Begun, TableWriter
+from marble.database.subscription import Failover, Subscription
 from marble.database.window import outcome
 from marble.errors import ForbiddenError, MarbleError, NotLeaderError, UnauthenticatedError, UnavailableError
 from marble.lsm.machine import TableMachine
 from marble.model.batches import Batches
-from marble.model.changes import ChangesRequest, ChangeStream
+from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import JointStep
 from marble.model.leases import LeaseRequest
+from marble.model.refusals import DISK_STALLED
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
-from marble.server.moving_changes import MovingChanges, is_stall
 from marble.server.partition_clients import NodePartition
 from marble.server.running import RunningServer
 from marble.transport.wire.json_values import encode_json
@@ -63,12 +64,10 @@ class LeaderTables(LocalBackend):
         except NotLeaderError:
             return self._partitions.get(GROUP).lease(request, timeout_s)
 
-    def changes(self, request: ChangesRequest, *, beat_s: float | None = None) -> MovingChanges:  # type: ignore[override]
-        """They end with the server, and outlast a disk that hangs."""
-        here = super().changes(request, beat_s=beat_s)
-        return MovingChanges(
-            here, request, lambda rest: RemoteBackend.changes(self._partitions.get(GROUP), rest), is_stall
-        )
+    def changes(self, request: ChangesRequest, failover: Failover | None = None) -> Subscription:
+        """They end with the server, and continue at other nodes if its disk hangs."""
+        cluster = Failover(lambda: self._partitions.get(GROUP).change_source(), _is_stall)
+        return super().changes(request, failover or cluster)
 
     def _wish(self, table: TableInfo, node: int, numbers: Sequence[int]) -> None:
         try:
@@ -229,8 +228,8 @@ class ServerTables(LeaderTables):
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         return self._read(request.consistency, [table], super().scan, self._anywhere.scan, table, request)
 
-    def changes(self, request: ChangesRequest, *, beat_s: float | None = None) -> ChangeStream:  # type: ignore[override]
-        here: Callable[..., ChangeStream] = functools.partial(super().changes, beat_s=beat_s)
+    def changes(self, request: ChangesRequest, failover: Failover | None = None) -> Subscription:
+        here = functools.partial(super().changes, failover=failover)
         afar = functools.partial(RemoteBackend.changes, self._anywhere)
         return self._read("linearizable", request.tables, here, afar, request)
 
@@ -277,3 +276,7 @@ class _Writer:
 
     def delete(self, keys: pa.RecordBatch, timeout_s: float) -> int:
         return self._now().delete(keys, timeout_s)
+
+
+def _is_stall(error: MarbleError) -> bool:
+    return isinstance(error, UnavailableError) and DISK_STALLED in str(error)

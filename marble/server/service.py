@@ -86,7 +86,7 @@ STREAMS_MAX: Final = 1024
 """Streams of writes, look-ups and rows open at a time. Each holds a thread, and perhaps a window of batches. Small calls need none."""
 
 FOLLOWERS_MAX: Final = 4096
-"""Streams of changes open at a time. Each holds a thread, also while it has nothing to tell. Marble's clients then have a small call."""
+"""Streams of changes open at a time. Each holds a thread, also while it has nothing to tell. Marble's clients use none."""
 
 READ_BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 """What one message of a scan holds at most, unless a single row is larger. A client that reads slowly keeps about so much in memory."""

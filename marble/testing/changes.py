@@ -6,7 +6,6 @@ Rule 2: readers only look. They draw their own chance and ask nodes for nothing,
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from random import Random
@@ -33,8 +32,8 @@ from marble.model.changes import (
 )
 from marble.model.machine import Result
 from marble.model.schema import TableInfo
-from marble.node.changes import LocalChanges
-from marble.node.shared_reads import ReadableLog
+from marble.node.changes import ChangeCursor
+from marble.node.entry_cache import ReadableLog
 from marble.testing.context import SimulationContext
 from marble.testing.ledger import Violation
 from marble.testing.model import Model
@@ -200,32 +199,17 @@ def _changes_in(table: int, batch: pa.RecordBatch | None, before: bool) -> list[
     return found
 
 
-class Source:
-    """What of a simulated node `LocalChanges` needs to know."""
-
-    failure = None
-    is_elsewhere = False
+class SmallReads:
+    """A `ReadableLog` that returns at most `READ_BYTES_MAX` at a time."""
 
     def __init__(self, log: ReadableLog) -> None:
-        self.log = self
-        self.first_index = log.first_index
         self._log = log
+
+    def first_index(self, group: int) -> int:
+        return self._log.first_index(group)
 
     def read(self, group: int, first: int, end: int, bytes_max: int) -> pa.RecordBatch:
         return self._log.read(group, first, end, min(bytes_max, READ_BYTES_MAX))
-
-    def decides_alone(self, group: int) -> bool:
-        return False
-
-    def dropped_machine(self, group: int) -> None:
-        """Only groups that run are followed."""
-
-    def catch_up(self, group: int) -> None:
-        """What is answered here has been applied."""
-
-    def attentive(self, group: int) -> contextlib.AbstractContextManager[None]:
-        """What is committed is applied whoever waits."""
-        return contextlib.nullcontext()
 
 
 class ChangeReader:
@@ -249,7 +233,7 @@ class ChangeReader:
         self._random = Random(name)
         self._index = 0
         self._kept = 0
-        self._stream: LocalChanges | None = None
+        self._stream: ChangeCursor | None = None
         self._tables: tuple[TableInfo, ...] = ()
         self._before = False
         self._from = (0, 0)
@@ -311,15 +295,15 @@ class ChangeReader:
             if self._random.random() < 0.1:
                 self._kept = self._index
 
-    def _follow(self, node: SimulatedNode) -> LocalChanges:
+    def _follow(self, node: SimulatedNode) -> ChangeCursor:
         """Go on after `_index`; where that is not kept any more, with the state of the tables."""
-        machine, source = node.replicas[self._group].machine, Source(node.log)
+        machine, source = node.replicas[self._group].machine, SmallReads(node.log)
         request = ChangesRequest(self._tables, self._index, snapshot=self._random.random() < 0.5, before=self._before)
         try:
-            return LocalChanges(source, self._group, machine, request, lambda: None, beat_s=0)
+            return ChangeCursor(source, self._group, machine, request)
         except UsageError as error:
             self._count_late(error)
-            return LocalChanges(source, self._group, machine, replace(request, snapshot=True), lambda: None, beat_s=0)
+            return ChangeCursor(source, self._group, machine, replace(request, snapshot=True))
 
     def _count_late(self, error: UsageError) -> None:
         """Raise `error` again if it says anything but that the changes are not kept any more."""

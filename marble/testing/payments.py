@@ -30,9 +30,9 @@ from marble.model.conditions import ConditionKind
 from marble.model.joint_changes import Keys, holders
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo
-from marble.node.changes import LocalChanges
+from marble.node.changes import ChangeCursor
 from marble.replica.futures import Committed, promise
-from marble.testing.changes import Source
+from marble.testing.changes import SmallReads
 from marble.testing.clients import SCHEMA, Workload
 from marble.testing.joint_transactions import JointTransactions
 from marble.testing.ledger import Violation
@@ -260,7 +260,7 @@ class Payments:
         if not machine.tables() or machine.damaged() or (since or 0) > machine.applied_index:
             return
         request = ChangesRequest(tuple(machine.tables()), since, machine.applied_index, snapshot=True)
-        steps = LocalChanges(Source(leader.log), group, machine, request, lambda: None)
+        steps = ChangeCursor(SmallReads(leader.log), group, machine, request)
         while (step := next(steps, None)) is not None:
             for change in (change for batch in step.batches.values() for change in batch.to_pylist()):
                 if change[OPERATION] == DELETE_RANGE:

@@ -28,8 +28,8 @@ from marble.model.followed_ranges import FollowedRanges
 from marble.model.key_ranges import KeyRanges
 from marble.model.partitioning import group_of
 from marble.model.schema import TableInfo
-from marble.node.changes import LocalChanges
-from marble.testing.changes import Source
+from marble.node.changes import ChangeCursor
+from marble.testing.changes import SmallReads
 from marble.testing.disk import SimulatedFiles
 from marble.testing.ledger import Violation
 
@@ -123,7 +123,7 @@ class RangeReader:
         self.copy = copy
         self._followed = FollowedRanges(copy.positions)
         copy.positions = self._followed.positions
-        self._streams: dict[int, tuple[Any, LocalChanges]] = {}
+        self._streams: dict[int, tuple[Any, ChangeCursor]] = {}
         self._held: dict[int, ChangeStep] = {}
         self._least: dict[int, int] = {}
         """What a node must have applied to give the state of a partition: as much as another one had."""
@@ -184,7 +184,7 @@ class RangeReader:
             del self._streams[number]
             return None
 
-    def _begin_stream(self, number: int, here: Replica) -> LocalChanges | None:
+    def _begin_stream(self, number: int, here: Replica) -> ChangeCursor | None:
         """As a client that asks this node; None where a real one waits until it has applied as much as any other had."""
         log, machine, files = here
         since, info = self.copy.positions[number], next(iter(machine.tables()), None)
@@ -197,9 +197,7 @@ class RangeReader:
         request = ChangesRequest((info,), since, snapshot=True, spans=True)
         try:
             with files.undisturbed():
-                stream = LocalChanges(
-                    Source(log), group_of(self._origin, number), machine, request, lambda: None, beat_s=0
-                )
+                stream = ChangeCursor(SmallReads(log), group_of(self._origin, number), machine, request)
         except CorruptionError:
             return None  # A file that it lacks is on its way.
         self._streams[number] = log, stream

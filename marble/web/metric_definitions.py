@@ -116,7 +116,7 @@ _ALL: Final = (
     _counter(
         "changes_bytes_given",
         "bytes",
-        "changes of tables given to clients that follow them, as large as in memory, or as in the log if they wait by a small call",
+        "changes of tables sent to remote subscribers",
     ),
     # Disk and memory.
     _histogram("log_sync_seconds", "one sync of the log, and removing what it made superfluous"),

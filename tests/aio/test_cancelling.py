@@ -197,13 +197,13 @@ def test_an_iterator_that_nobody_has_any_more_ends_its_stream(connect: Connect) 
             begun = asyncio.Event()
             task = asyncio.create_task(follow(table, begun))
             await begun.wait()
-            [shared] = db._calls._shared.values()
+            [subscriber] = db._calls._endings
             task.cancel()
             await asyncio.wait([task])
             assert task.cancelled()
             del task
             gc.collect()  # An error's traceback may hold what it passed through.
-            await wait_until(lambda: not db._calls._shared and shared._changes._closed, "the end of the stream")
+            await wait_until(lambda: not db._calls._endings and subscriber.changes._closed, "the end of the stream")
             await db.drop_table("dropped")
 
     run(main)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -18,17 +17,16 @@ from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 import marble.aio
-from marble.client import changes as client_changes
-from marble.client.changes import RemoteChanges
+from marble.client.changes import RemoteSource
 from marble.client.client import RemoteBackend
-from marble.client.turns import TURNS_MAX
+from marble.database.subscription import Subscription
 from marble.errors import UnavailableError
 from marble.model.changes import OPERATION
 from marble.transport.stream import openings
 
 TABLES = 40
 
-Begun = list[tuple[float, threading.Thread]]
+Begun = list[int]
 
 
 @pytest.fixture
@@ -40,17 +38,15 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def begun(monkeypatch: pytest.MonkeyPatch) -> Begun:
-    """Of each stream that somebody has gone on with: how long it may last, and who began it."""
+    """The table of each fetch that was sent."""
     found: Begun = []
-    begin = RemoteChanges._begin
+    send = RemoteSource._send
 
-    def noted(stream: RemoteChanges, lasts_s: float) -> Any:
-        if stream._begun:
-            found.append((lasts_s, threading.current_thread()))
-        return begin(stream, lasts_s)
+    def noted(source: RemoteSource, fetch: Any, *more: Any) -> None:
+        found.append(fetch.request.tables[0].id)
+        send(source, fetch, *more)
 
-    monkeypatch.setattr(RemoteChanges, "_begin", noted)
-    monkeypatch.setattr(client_changes, "STILL_S", 0.0)
+    monkeypatch.setattr(RemoteSource, "_send", noted)
     return found
 
 
@@ -65,7 +61,7 @@ async def following(cluster: Cluster, timeout_s: float = WAIT_S) -> AsyncIterato
         with marble.connect(url_of(cluster), timeout_s=WAIT_S) as patient:
             names = [patient.create_table(f"t{number}", SCHEMA, ["id"]).name for number in range(TABLES)]
         changes = [await (await db.table(name)).changes(timeout_s=3600).__aenter__() for name in names]
-        streams = [each._stream._changes._stream for each in changes]
+        streams = [each._stream.changes._stream for each in changes]
         steps = [asyncio.ensure_future(anext(each)) for each in changes]
         await wait_until(lambda: all(map(waits, streams)), "calls that wait")
         try:
@@ -76,9 +72,8 @@ async def following(cluster: Cluster, timeout_s: float = WAIT_S) -> AsyncIterato
             await asyncio.gather(*steps, return_exceptions=True)
 
 
-def waits(stream: RemoteChanges) -> bool:
-    waiting = (stream if stream._relay is None else stream._relay._stream)._waiting
-    return waiting is not None and waiting.begins(0)
+def waits(subscription: Subscription) -> bool:
+    return subscription._fetch.deadline is None
 
 
 @pytest.mark.slow
@@ -100,7 +95,7 @@ def test_what_becomes_of_other_tables_is_no_news(cluster: Cluster, begun: Begun)
                     db.table(f"t{number}").write({"id": number, "name": "x"})
                 found = await asyncio.gather(*steps[2:])
                 assert [batch["id"].to_pylist() for batch in found] == [[number] for number in range(2, TABLES)]
-                assert not begun
+                assert len(begun) == TABLES - 2  # Each of these has asked for its next step.
                 db.drop_table("t0")
                 db.table("t1").alter(drop=["name"])
                 dropped, altered = await asyncio.gather(*steps[:2])
@@ -112,36 +107,27 @@ def test_what_becomes_of_other_tables_is_no_news(cluster: Cluster, begun: Begun)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("event", ["transfer", "stop"])
-def test_they_go_on_at_the_next_leader_a_few_at_a_time(
-    cluster: Cluster, begun: Begun, monkeypatch: pytest.MonkeyPatch, event: str
-) -> None:
-    monkeypatch.setattr("marble.client.relays.LINGER_S", WAIT_S)
-    monkeypatch.setattr(client_changes, "CATCH_UPS_MAX", math.inf)
-
+def test_they_go_on_at_the_next_leader_without_a_thread_each(cluster: Cluster, event: str) -> None:
     async def main() -> None:
         async with following(cluster) as steps:
-            begun.clear()
+            threads = threading.active_count()
             leader = cluster.leader()
             if event == "stop":
                 cluster.stop_node(leader)
             else:
                 cluster.servers[leader].transfer_leadership(leader % 3 + 1)
-            await wait_until(lambda: len(begun) >= TABLES, "all to go on")
-            # Those whose turn comes while the node still stops may lose it there, and go on by a stream that lasts.
-            lasting = sum(lasts_s > 0 for lasts_s, _ in begun[:TABLES])
-            assert lasting <= (TURNS_MAX if event == "stop" else 0)
-            assert len({thread for _, thread in begun[:TABLES]}) <= TURNS_MAX + lasting
             with marble.connect(url_of(cluster), timeout_s=WAIT_S) as db:
                 for number in range(TABLES):
                     db.table(f"t{number}").write({"id": number, "name": "x"}, if_absent=bool(number % 2))
             found = await asyncio.gather(*steps)
             assert [batch["id"].to_pylist() for batch in found] == [[number] for number in range(TABLES)]
+            await wait_until(lambda: threading.active_count() < threads + TABLES // 2, "few threads")
 
     run(main)
 
 
 @pytest.mark.slow
-def test_without_a_cluster_their_time_runs_at_the_same_time(cluster: Cluster, begun: Begun) -> None:
+def test_without_a_cluster_their_time_runs_at_the_same_time(cluster: Cluster) -> None:
     timeout_s = 2.0
 
     async def main() -> None:
@@ -150,7 +136,7 @@ def test_without_a_cluster_their_time_runs_at_the_same_time(cluster: Cluster, be
             stopped = time.monotonic()
             errors = await asyncio.gather(*steps, return_exceptions=True)
             assert {type(error) for error in errors} == {UnavailableError}
-            assert time.monotonic() - stopped < timeout_s * (TABLES / TURNS_MAX - 1)
+            assert time.monotonic() - stopped < timeout_s * TABLES / 4
 
     run(main)
 

@@ -23,6 +23,7 @@ from marble.client.small_reads import SmallReads
 from marble.client.watchdog import StreamWatchdog
 from marble.config import TransportConfig
 from marble.errors import UnavailableError, UsageError
+from marble.node.feed import ChangeFeed
 from marble.runtime.deadlines import until
 from marble.server.group_services import GroupServices
 from marble.server.service import TablesService
@@ -59,13 +60,16 @@ class Stall:
         )
         self.close = over.set
 
-        def do_get(*args: Any) -> Any:
+        def stalled(call: Callable[..., Any], *args: Any) -> Any:
             if left.acquire(blocking=False):
                 self.begun.set()
                 over.wait(2 * WAIT_S)
-            return answer(*args)
+            return call(*args)
 
-        monkeypatch.setattr(GroupServices, "do_get", do_get)
+        confirm = ChangeFeed._confirm
+        monkeypatch.setattr(GroupServices, "do_get", lambda *args: stalled(answer, *args))
+        monkeypatch.setattr(ChangeFeed, "_confirm", lambda *args: stalled(confirm, *args))
+        monkeypatch.setattr("marble.server.change_calls.READING_MAX_S", 3.0)
         monkeypatch.setattr(SmallReads, "scan_call", lambda *_, **__: None)
 
 
@@ -85,7 +89,7 @@ def test_another_node_answers_when_one_falls_silent_as_a_stream_begins(
     stall, asked, do_get = Stall(monkeypatch, 1), [], StreamWatchdog.do_get
 
     def ping(watchdog: StreamWatchdog, endpoint: str, timeout_s: float) -> None:
-        if stall.begun.is_set() and endpoint == asked[0]:
+        if stall.begun.is_set() and endpoint in asked[:1]:
             raise UnavailableError(f"{endpoint} is silent")
 
     monkeypatch.setattr(StreamWatchdog, "ping", ping)
@@ -102,7 +106,7 @@ def test_a_call_that_is_no_stream_is_cut_short_once(url: str, monkeypatch: pytes
 
     def answer(endpoint: str, left_s: float) -> str:
         asked.append((endpoint, left_s))
-        if left_s <= PROBE_AFTER_S and endpoint == asked[0][0]:
+        if left_s <= PROBE_AFTER_S and endpoint in asked[:1][0]:
             threading.Event().wait(left_s)
             raise UnavailableError("no answer in time")
         return endpoint

@@ -503,8 +503,8 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   callbacks.take = [](void* self, const std::vector<std::pair<Call, std::shared_ptr<Buffer>>>& calls) {
     for (const auto& [call, payload] : calls) {
       ClientCalls* stream = static_cast<Server*>(self)->calls;
-      if (call.kind == kFollow) {
-        if (call.number != 0) stream->TellChanges(CallAnswer{call.number, 2, kDone, 0, 0}, payload);
+      if (call.kind == kFetch) {
+        if (payload->size() > 0) stream->TellChanges(CallAnswer{call.number, 2, kDone, 0, 0}, payload);
       } else {
         stream->Tell(CallAnswer{call.number, 1, kDone, 0, static_cast<int64_t>(call.sequence)}, "");
       }
@@ -538,10 +538,13 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
   CallStream& stream = *shared;
   Check(back.Take().app_metadata->size() == sizeof(CallAnswer), "no greeting");
   std::vector<AskedRef> told;
-  std::thread hearing([&] {
-    for (auto news = stream.Read(); !news.empty(); news = stream.Read()) told.insert(told.end(), news.asked.begin(), news.asked.end());
-  });
   std::atomic<int> found = 0, refused = 0, changes = 0;
+  std::thread hearing([&] {
+    for (auto news = stream.Read(); !news.empty(); news = stream.Read()) {
+      told.insert(told.end(), news.asked.begin(), news.asked.end());
+      changes += static_cast<int>(news.fetched.size());
+    }
+  });
   const PlainTable plain{.id = 1, .schema = Row(0)->schema(), .key = {0}, .codec = server.codec};
   std::thread writing([&] {
     for (int64_t key = 0; !ended; ++key) {
@@ -564,22 +567,10 @@ void PlayCalls(const std::shared_ptr<FrameAppender>& segment) {
     });
   }
   std::thread following([&] {
-    // A client of somebody else's may use a number again.
-    const uint64_t since_and_table[] = {1, plain.id};
-    CallMessage twice;
-    for (int i = 0; i < 2; ++i) {
-      AppendCall(Call{kIndexMax, 0, 0, 0, 0, kFollow}, {reinterpret_cast<const char*>(since_and_table), sizeof(since_and_table)}, &twice.heads);
-    }
-    LineWriter beside(&there);
-    Check(twice.Write(&beside).ok(), "the line is closed");
-    while (!ended) {
-      const auto followed = stream.Follow(0, {plain.id}, plain.id, 1);
-      for (int i = 0; i < 5; ++i) {
-        const auto news = stream.Take(followed, 0.001);
-        changes += news.state == Followed::kEntries;
-        if (news.state == Followed::kEnded) break;
-      }
-      stream.Leave(followed);
+    for (uint64_t number = kFetchBit + 1; !ended; ++number) {
+      stream.Fetch(number, 0, "{}");
+      std::this_thread::sleep_for(std::chrono::milliseconds(number % 4));
+      stream.CancelFetch(number);
     }
   });
   std::vector<std::thread> callers;

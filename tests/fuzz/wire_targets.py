@@ -27,7 +27,7 @@ from marble._core.rows import xxh3_64
 from marble.config import parse_endpoint, parse_url
 from marble.config.members import encode_members
 from marble.errors import MarbleError, ProtocolError, UsageError
-from marble.model.changes import ChangesRequest
+from marble.model.changes import ChangesRequest, FetchKind
 from marble.model.partitioning import Division
 from marble.model.requests import EntryRanges, ScanRequest
 from marble.model.schema import ENTRY_SCHEMA, TableInfo
@@ -37,7 +37,8 @@ from marble.server import service
 from marble.server.membership import check_endpoints, decode_changes
 from marble.transport.wire import acks, json_values
 from marble.transport.wire import tables as wire
-from marble.transport.wire.changes import decode_changes_ticket, encode_changes_ticket
+from marble.transport.wire.change_calls import decode_fetch, encode_fetch
+from marble.transport.wire.changes import decode_changes_ticket
 from marble.transport.wire.codec import Codec, Envelope, Lane
 from marble.transport.wire.errors import from_flight_error, to_flight_error
 from marble.transport.wire.snapshot_rows import offer_row, piece_row
@@ -171,8 +172,13 @@ def _tickets() -> list[bytes]:
 
 def _change_tickets() -> list[bytes]:
     return [
-        encode_changes_ticket(ChangesRequest((TABLE,), since, 9, 1.5, bool(since), not since)) for since in (None, 7)
+        b'{"changes":["people"],"ids":[1],"until":9,"timeout_ms":1500,"spans":true}',
+        b'{"changes":["people"],"ids":[1],"since":7,"until":9,"timeout_ms":1500,"snapshot":true}',
     ]
+
+
+def _fetches() -> list[bytes]:
+    return [encode_fetch(ChangesRequest((TABLE,), 7, 9, kind=kind), 7, None) for kind in FetchKind]
 
 
 def _descriptors() -> list[bytes]:
@@ -264,6 +270,7 @@ WIRE_TARGETS: Sequence[Target] = (
     Target("packets_together", _bundles, _parse_bundle, ()),
     Target("ticket", _tickets, decode_ticket, (UsageError,)),
     Target("changes_ticket", _change_tickets, decode_changes_ticket, (UsageError,)),
+    Target("fetch", _fetches, lambda data: decode_fetch(pa.py_buffer(data)), (UsageError,)),
     Target("descriptor", _descriptors, _parse_descriptor, (UsageError,)),
     Target("stamp", lambda: [acks.encode_stamp(acks.Stamp(3, 4))], acks.decode_stamp, (UsageError,)),
     Target("changes", _changes, _parse_changes, (UsageError,)),

@@ -22,7 +22,7 @@ import marble
 import marble.aio
 from marble.commands.cli import main
 from marble.errors import UsageError
-from marble.node.changes import LocalChanges
+from marble.node.changes import ChangeCursor
 from marble.node.local import LocalBackend, PartitionBackend
 
 PARTITIONS = 4
@@ -167,11 +167,10 @@ def test_a_wrong_position_is_refused(table: marble.Table, since: Any, says: str)
 def test_an_error_is_not_followed_by_what_looks_like_the_end(
     table: marble.Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(_: LocalChanges) -> None:
+    def refuse(_: ChangeCursor) -> None:
         raise marble.UnavailableError("not now")
 
-    for step in ("__next__", "take_ready"):
-        monkeypatch.setattr(LocalChanges, step, refuse)
+    monkeypatch.setattr(ChangeCursor, "__next__", refuse)
     with table.changes() as changes:
         table.write(rows(0, 1))
         for _ in range(2):

@@ -18,15 +18,15 @@ from marble.database.partitions import Partitions
 from marble.database.range_changes import FollowedKeys
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
-from marble.model.changes import DELETE, KEY, OPERATION, WRITE, ChangesRequest, ChangeStream
+from marble.model.changes import DELETE, KEY, OPERATION, WRITE, ChangesRequest
 from marble.model.followed_ranges import FollowedRanges
 from marble.model.key_ranges import KeyRanges, KeySpan
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.schema import TableInfo
-from marble.node.changes import LocalChanges
-from marble.testing.changes import Source
+from marble.node.changes import ChangeCursor
+from marble.testing.changes import SmallReads
 from marble.testing.range_reader import RangeReader, Replica, WrittenValues
-from marble.types import EntryKind
+from marble.types import INDEX_MAX, EntryKind
 
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False), pa.field("v", pa.int64())])
 KEY_SCHEMA = pa.schema([SCHEMA.field("k")])
@@ -82,7 +82,7 @@ class Groups:
         [result] = machine.apply(entry)
         return result.error_code is None
 
-    # -- what `marble.testing.changes.Source` reads
+    # -- what `marble.testing.changes.SmallReads` reads
 
     def first_index(self, group: int) -> int:
         return self.purged[group] + 1
@@ -208,14 +208,14 @@ class Followed:
     def __init__(self, groups: Groups) -> None:
         self.groups = groups
 
-    def changes(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, ChangeStream]:
-        begun: dict[int, ChangeStream] = {}
+    def changes(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, ChangeCursor]:
+        begun: dict[int, ChangeCursor] = {}
         for number, request in requests.items():
             group = group_of(ORIGIN, number)
-            asked = replace(request, tables=tuple(self.groups.machines[group].tables()))
-            begun[number] = LocalChanges(
-                Source(cast(Any, self.groups)), group, self.groups.machines[group], asked, lambda: None, beat_s=0
-            )
+            machine = self.groups.machines[group]
+            until = min(machine.applied_index, INDEX_MAX if request.until is None else request.until)
+            asked = replace(request, tables=tuple(machine.tables()), until=None if request.timeout_s is None else until)
+            begun[number] = ChangeCursor(SmallReads(cast(Any, self.groups)), group, machine, asked)
             self._go_on()
         return begun
 

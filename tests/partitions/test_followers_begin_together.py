@@ -14,9 +14,9 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble._core.threads import acquired
-from marble.client.changes import RemoteChanges
 from marble.database import beginnings
 from marble.database.partitions import Partitions
+from marble.database.subscription import Subscription
 from marble.errors import UnavailableError, UsageError
 from marble.model.changes import NOT_KEPT, ChangesRequest
 from marble.runtime.deadlines import left_s
@@ -56,7 +56,7 @@ def test_who_comes_while_partitions_are_asked_shares_the_next_question(
             since = changes.index if resumes else None
         come.clear()
         answered, goes_on, asked = threading.Event(), threading.Event(), []
-        begin, ask = Partitions.changes, RemoteChanges._begin
+        begin, ask = Partitions.changes, Subscription._begin
 
         def held(*args: Any) -> Any:
             streams = begin(*args)
@@ -64,16 +64,15 @@ def test_who_comes_while_partitions_are_asked_shares_the_next_question(
             assert goes_on.wait(WAIT_S)
             return streams
 
-        def counted(stream: RemoteChanges, lasts_s: float) -> Any:
-            if not stream._begun:
-                asked.append(stream)
-            return ask(stream, lasts_s)
+        def counted(subscription: Subscription) -> Any:
+            asked.append(subscription)
+            return ask(subscription)
 
         monkeypatch.setattr(Partitions, "changes", held)
         first = threads.submit(table.changes, since)
         assert answered.wait(WAIT_S)
         table.write(rows(10, 20))
-        monkeypatch.setattr(RemoteChanges, "_begin", counted)
+        monkeypatch.setattr(Subscription, "_begin", counted)
         later = [threads.submit(table.changes, since) for _ in range(FOLLOWERS)]
         eventually(lambda: len(come) == 1 + FOLLOWERS, "all have come")
         goes_on.set()
@@ -129,11 +128,11 @@ def test_who_has_shared_a_beginning_keeps_his_place_before_his_first_step(
         monkeypatch.undo()
         crowd.latest = -math.inf, {}
         begun = own.index
-        relays = [each._relay._stream for each in shared._streams._streams.values() if each._relay]
-        eventually(lambda: all(each._reader or each._waiting for each in relays), "relays that have begun")
+        fetches = [each._fetch for each in shared._streams._subscriptions.values()]
+        eventually(lambda: all(each.deadline is None for each in fetches), "parked fetches")
         table.write(rows(0, 10))
         for _ in range(8):
-            busy.write(rows(0, 50_000))  # More than a leader keeps for calls that wait.
+            busy.write(rows(0, 50_000))
 
         def is_forgotten() -> bool:
             busy.write(rows(0, 10))

@@ -11,10 +11,10 @@ import pytest
 from server.cluster import PATIENT, SCHEMA, Cluster, eventually, rows
 
 import marble
+from marble.database.subscription import Subscription
 from marble.errors import UsageError
 from marble.model.changes import ChangesRequest
 from marble.node import partition_groups
-from marble.node.changes import LocalChanges
 from marble.node.local import PartitionBackend
 from marble.node.node import Node
 
@@ -111,7 +111,7 @@ def test_one_who_begins_while_the_last_changes_go_is_told_of_the_drop_and_not_to
         if found == "ended":
             write_and_drop(table, db, [node])
 
-        def begin_late(backend: PartitionBackend, request: ChangesRequest) -> LocalChanges:
+        def begin_late(backend: PartitionBackend, request: ChangesRequest) -> Subscription:
             monkeypatch.delattr(PartitionBackend, "changes")
             if found == "running":
                 write_and_drop(table, db, [node])

@@ -73,7 +73,7 @@ def test_who_has_the_partitions_follows_them_without_threads(
                 coming = reader.submit(next, changes)
                 table.write(rows(number, number + 1))
                 assert coming.result(WAIT_S)["id"].to_pylist() == [number]
-            assert len(changes._streams._resting) == table.partitions
+            assert "marble-partition-changes" not in {each.name for each in threading.enumerate()}
             rest = reader.submit(list, changes)
             changes.close()
             assert rest.result(WAIT_S) == []
@@ -95,15 +95,10 @@ def test_who_follows_without_threads_misses_nothing_when_leaders_change(make_clu
                 assert sorted(came) == list(range(written, written + count))
                 written += count
 
-            def rests() -> bool:
-                follows(40)
-                return len(changes._streams._resting) == table.partitions
-
-            eventually(rests, "partitions without threads")
+            follows(40)
             cluster.stop_node(next(place.leader for place in db.partitions("t") if place.leader))
-            eventually(rests, "the same with other leaders")
-            follows(50_000)  # More than a leader keeps for calls.
-            eventually(rests, "the same after streams")
+            for count in 40, 50_000, 40:
+                follows(count)
 
 
 def test_those_of_a_database_that_nobody_closes_end_with_its_server(make_cluster: Callable[..., Cluster]) -> None:
@@ -120,19 +115,6 @@ def test_those_of_a_database_that_nobody_closes_end_with_its_server(make_cluster
     assert "marble-gathered-t" in left()
     cluster.stop()
     assert not left()
-
-
-def test_who_follows_for_a_second_waits_by_calls_too(make_cluster: Callable[..., Cluster]) -> None:
-    with marble.connect(url_of(make_cluster(1, **PATIENT))) as db:
-        table = db.create_table("t", SCHEMA, ["id"], partitions=4)
-
-        def rests() -> bool:
-            with table.changes(timeout_s=1) as changes, ThreadPoolExecutor(1) as reader:
-                ended = reader.submit(list, changes)
-                eventually(lambda: ended.done() or len(changes._streams._resting) == table.partitions, "rest")
-                return not ended.done()
-
-        eventually(rests, "partitions without threads")
 
 
 def test_a_table_keeps_no_thread_after_writes_have_gathered(make_cluster: Callable[..., Cluster]) -> None:

@@ -40,8 +40,8 @@ def test_changes_are_whole_over_the_end_of_every_node_that_gives_them(cluster: C
         try:
             for _ in range(KILLS):
                 load.wait_for_more(15)
-                serving = changes._stream._reader
-                victim = 1 + cluster.endpoints.index(serving[0]) if serving else 1
+                serving = getattr(changes._stream._fetch, "endpoint", "")
+                victim = 1 + cluster.endpoints.index(serving) if serving else 1
                 cluster.nodes.processes[victim].kill()
                 load.wait_for_more(15)
                 cluster.nodes.processes[victim].start()

@@ -25,9 +25,9 @@ import marble
 import marble.aio
 from marble.aio.patience import Patience
 from marble.client import client
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.changes import RemoteSource
+from marble.client.client import ClientOptions
 from marble.client.moving_scan import MovingScan
-from marble.client.turns import TURNS_MAX
 from marble.errors import UnavailableError
 from marble.server.serving import WorkerTables
 from marble.transport.port.relay import WATCH_WAIT_S
@@ -93,8 +93,10 @@ def test_a_worker_that_only_follows_a_partition_goes_on_with_its_next_leader(tmp
                 os.kill(node, signal.SIGCONT)
 
 
-def test_followers_of_a_paused_leader_go_on_a_few_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    searching, counts, follow = set(), [], RemoteBackend._follow
+def test_one_thread_finds_a_node_for_all_subscribers_of_a_paused_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    searching, counts, follow = set(), [], RemoteSource._find_leader
 
     def counted(*args: Any) -> Any:
         searching.add(threading.get_ident())
@@ -104,7 +106,7 @@ def test_followers_of_a_paused_leader_go_on_a_few_at_a_time(tmp_path: Path, monk
         finally:
             searching.remove(threading.get_ident())
 
-    monkeypatch.setattr(RemoteBackend, "_follow", counted)
+    monkeypatch.setattr(RemoteSource, "_find_leader", counted)
     with (
         limited(tmp_path, 3, "1000") as (nodes, url),
         ThreadPoolExecutor(50) as pool,
@@ -121,7 +123,7 @@ def test_followers_of_a_paused_leader_go_on_a_few_at_a_time(tmp_path: Path, monk
             assert [batch["id"].to_pylist() for batch in batches] == [[7]] * 50
         finally:
             os.kill(node, signal.SIGCONT)
-    assert max(counts) <= TURNS_MAX
+    assert max(counts) == 1
 
 
 def test_the_time_for_a_lease_holds_for_finding_its_partition(tmp_path: Path) -> None:

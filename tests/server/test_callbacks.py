@@ -89,6 +89,7 @@ def test_a_callback_that_waits_in_vain_is_told_so(db: marble.Database, monkeypat
     raised = in_a_callback(table, lambda: table.write_async({"id": 9, "sum": 1}).result())
     assert isinstance(raised, OutcomeUnknownError)
     assert "cannot wait for another call" in str(raised)
+    assert "cannot wait for changes" in str(in_a_callback(table, table.changes))
     assert table.write({"id": 0, "sum": 0})
 
 

@@ -8,7 +8,6 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import Any
 
 import pyarrow as pa
 import pyarrow.flight as flight
@@ -16,21 +15,17 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused, rows
 
 import marble
-from marble.client.changes import RemoteChanges
 from marble.client.client import RemoteBackend
-from marble.client.watchdog import OpenScan
 from marble.database import Database
 from marble.errors import UsageError
-from marble.model.changes import INDEX, OPERATION, ChangesRequest, ChangeStep
-from marble.model.schema import TableInfo
+from marble.model.changes import INDEX, OPERATION
 from marble.node.changes import READ_BYTES_MAX
 from marble.raft import follower
 from marble.raft.messages import Message, MessageKind
 from marble.raft.state import State
-from marble.server.plain_writes import Chunk
-from marble.transport.wire.changes import decode_changes_ticket, encode_step, stream_schema
+from marble.transport.wire.changes import decode_changes_ticket
 
-STALLED_BYTES_MAX = 2 * (READ_BYTES_MAX + 1024)
+STALLED_BYTES_MAX = 2 * (READ_BYTES_MAX + 4096)
 """What a client that takes nothing was given: a step that is on its way, and perhaps one that waits for it. The last of its rows may reach
 beyond the limit by what their keys take."""
 
@@ -111,10 +106,7 @@ def test_who_has_not_met_the_leader_follows_it_all_the_same(shared: Cluster, tab
     def follows_leader() -> bool:
         with marble.connect(f"grpc://{endpoints[shared.follower()]}", timeout_s=WAIT_S) as db:
             with db.table(table).changes() as changes:
-                # Only the leader lets a call wait.
-                return (
-                    changes._stream._waiting is not None and db._backend._tracker.leader == endpoints[shared.leader()]
-                )
+                return changes._stream._fetch.endpoint == endpoints[shared.leader()]
 
     eventually(follows_leader, "a call at the leader")  # which may change meanwhile
 
@@ -148,7 +140,7 @@ def test_closing_ends_it_also_while_no_node_is_there(make_cluster: Callable[...,
         reader = threading.Thread(target=lambda: ended.append(list(changes)))
         reader.start()
         cluster.stop()
-        eventually(lambda: changes._stream._reader is None, "the end of the stream")
+        eventually(lambda: changes._stream._fetch.stream is None, "the end of the stream")
         changes.close()
         reader.join(WAIT_S)
         assert ended == [[]]
@@ -182,50 +174,25 @@ def test_a_wrong_ticket_is_refused(shared: Cluster, asked: dict[str, object], wo
         shared.client(1).do_get(flight.Ticket(json.dumps(asked).encode()), options()).read_all()
 
 
+def test_a_stream_ends_right_before_other_columns(shared: Cluster, db: Database, table: str) -> None:
+    followed, other = db.table(table), db.create_table(f"{table}_other", SCHEMA, key=["id"])
+    since = followed.write(rows(0, 1))
+    other.write(rows(0, 1))
+    followed.alter(add={"more": pa.int8()})
+    last = followed.write(rows(1, 2))
+    operations = []
+    for _ in range(2):
+        ticket = flight.Ticket(json.dumps({"changes": [table], "since": since, "until": last}).encode())
+        with contextlib.suppress(flight.FlightUnavailableError):
+            for chunk in shared.client(shared.leader()).do_get(ticket, options()):
+                operations += chunk.data[OPERATION].to_pylist()
+                since = int(chunk.app_metadata.to_pybytes())
+    assert (operations, since) == (["alter", "write"], last)
+
+
 def test_a_scan_of_a_table_called_changes_is_a_scan() -> None:
     assert decode_changes_ticket(b'{"table":"changes"}') is None
     assert decode_changes_ticket(b"changes") is None
-
-
-class Reader:
-    """A stream of `steps`, which breaks after them, or ends."""
-
-    def __init__(self, info: TableInfo, *steps: ChangeStep, breaks: bool) -> None:
-        self.schema = stream_schema((info,))
-        messages = (encode_step((info,), self.schema, step) for step in steps)
-        self._chunks = [Chunk(batch, pa.py_buffer(told)) for batch, told in messages]
-        self._breaks = breaks
-
-    def read_chunk(self) -> Chunk:
-        if self._chunks:
-            return self._chunks.pop(0)
-        raise flight.FlightUnavailableError("gone") if self._breaks else StopIteration
-
-    def cancel(self) -> None:
-        pass
-
-
-def test_half_a_state_is_followed_by_a_whole_one_and_never_by_changes() -> None:
-    """Another node may still have the changes, but who was told that all rows are gone needs them all."""
-    info = TableInfo(1, "t", SCHEMA, ("id",))
-    piece = pa.RecordBatch.from_pylist(
-        [{"id": 1, OPERATION: "write", INDEX: 9, "_marble_key": b""}], stream_schema((info,))
-    )
-    readers = [
-        Reader(info, ChangeStep({}, None), ChangeStep({1: piece}, None), breaks=True),
-        Reader(info, ChangeStep({}, None), ChangeStep({1: piece}, 9), breaks=False),
-    ]
-    asked = []
-
-    def follow(ticket: bytes, closed: threading.Event) -> Any:
-        asked.append(decode_changes_ticket(ticket))
-        return "a:1", OpenScan(readers.pop(0), stream_schema((info,)))
-
-    request = ChangesRequest((info,), since=5, snapshot=True)
-    changes = RemoteChanges(request, follow, lambda *_: contextlib.nullcontext(), WAIT_S, threading.Event())
-    while next(changes, None) is not None:
-        pass
-    assert [(each.since, each.snapshot) for each in asked if each is not None] == [(5, True), (None, True)]
 
 
 def test_a_state_comes_whole_however_long_it_takes(

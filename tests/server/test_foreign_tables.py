@@ -28,9 +28,12 @@ from marble.client.leader_client import act, open_session
 from marble.config import RaftClusterConfig, SecurityConfig
 from marble.errors import ForbiddenError
 from marble.lsm import payload
+from marble.model.changes import ChangesRequest
 from marble.model.requests import ScanRequest
+from marble.model.schema import TableInfo
 from marble.transport.security.files import Credentials
 from marble.transport.wire.acks import Stamp
+from marble.transport.wire.change_calls import FETCH, encode_fetch
 from marble.transport.wire.tables import CALLS
 from marble.types import EntryKind
 
@@ -207,6 +210,36 @@ def test_stamps_in_the_session_of_another_client_make_no_repeats_of_his_writes(
     assert theirs.scan().to_table()["text"].to_pylist() == ["after", "after"]
 
 
+@pytest.mark.parametrize("named", ["mine", "theirs"])
+def test_a_fetch_gives_no_rows_of_a_table_that_may_not_be_read(
+    server: marble.RaftServer, db: marble.Database, named: str
+) -> None:
+    index = transact(db, "a secret")
+    with calls_of(server, TENANT) as calls:
+        calls.send(1, FETCH, 0, fetching(named, db.table("theirs").info.id, index - 1))
+        _, outcome, said = calls.news()
+    assert (outcome, b"a secret" in said) == (FAILED, False)
+
+
+def test_a_client_that_reads_no_answers_is_sent_a_bounded_amount(
+    server: marble.RaftServer, db: marble.Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("marble.server.change_calls.UNSENT_BYTES_MAX", 1 << 20)
+    mine = db.table("mine")
+    index = mine.write({"id": 5, "text": "x" * (1 << 20)})
+    with calls_of(server, TENANT) as calls:
+        for number in range(1, 201):
+            calls.send(number, FETCH, 0, fetching("mine", mine.info.id, index - 1))
+        assert any(b"has not read its earlier changes" in chunk.app_metadata.to_pybytes() for chunk in calls.reader)
+
+
+def fetching(name: str, table: int, since: int) -> bytes:
+    body = encode_fetch(
+        ChangesRequest((TableInfo(table, name, pa.schema([("id", pa.int64())]), ("id",)),)), since, None
+    )
+    return body + bytes(-len(body) % 8)
+
+
 def test_no_order_of_calls_reaches_another_table(server: marble.RaftServer, db: marble.Database) -> None:
     """Numbers, stamps, kinds, tables and payloads are each right for some call, and mixed."""
     print(f"repeat with MARBLE_TEST_SEED={SEED}")
@@ -219,6 +252,7 @@ def test_no_order_of_calls_reaches_another_table(server: marble.RaftServer, db: 
         EntryKind.TRANSACTION: lambda: changing(random.choice([mine, theirs]), 2),
         GET: lambda: struct.pack("<II", 1, 8) + KeyCodec(mine.info.key_schema).encode(key).to_pylist()[0],
         SCAN: lambda: struct.pack("<QIIIIi4x", 9, 0, 1, 0, 0, 1),
+        FETCH: lambda: fetching(random.choice(["mine", "theirs"]), random.choice(ids[1:]), index - 1),
         FOLLOW: lambda: struct.pack("<QII", index, *random.choices(ids, k=2)),
     }
     with ThreadPoolExecutor(1) as pool, calls_of(server, TENANT) as calls:

@@ -26,7 +26,6 @@ from marble.model.partitioning import Division
 from marble.model.table_options import TableOptions
 from marble.node import engine
 from marble.runtime.settling import is_calling_back
-from marble.transport.wire.changes import encode_changes_ticket
 
 SCHEMA = pa.schema([("id", pa.int64()), ("left", pa.string()), ("right", pa.string())])
 LAG_S = 1.0
@@ -106,7 +105,7 @@ def test_a_follower_gives_the_changes_of_the_table_that_is_meant(
     with lagging(shared, node):
         table = change(db, old)
         index = table.write(ROW)
-        ticket = json.loads(encode_changes_ticket(ChangesRequest((table.info,), index - 1, index)))
+        ticket = {"changes": [table.name], "ids": [table.info.id], "since": index - 1, "until": index}
         if by == "name":
             del ticket["ids"]
         reader = shared.client(node).do_get(flight.Ticket(json.dumps(ticket)), options())
@@ -170,7 +169,7 @@ def test_a_follower_gives_its_own_process_the_changes_of_a_table_that_it_does_no
         old.alter(add={"note": pa.string()})
         last = old.write({**ROW, "note": "n"})
         changes = shared.servers[node].backend.changes(ChangesRequest((old.info,), since, last))
-        assert [step.index for step in iter(lambda: next(changes, None), None)][-1] == last
+        assert [step.index for step in iter(changes.wait, None)][-1] == last
 
 
 def test_who_follows_an_altered_table_stays_with_the_leader(
@@ -215,8 +214,8 @@ def test_changes_that_end_after_a_time_have_all_that_was_acknowledged_by_then(
     changes = shared.servers[node].backend.changes(ChangesRequest((old.info,), None, timeout_s=WAIT_S))
     with lagging(shared, node):
         last = old.write(ROW)
-        changes._here.deadline = time.monotonic()
-        assert [step.index for step in iter(lambda: next(changes, None), None) if step.batches] == [last]
+        changes._deadline = time.monotonic()
+        assert [step.index for step in iter(changes.wait, None) if step.batches] == [last]
 
 
 @pytest.mark.slow(sample=1)

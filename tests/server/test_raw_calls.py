@@ -18,7 +18,7 @@ import pyarrow.flight as fl
 import pytest
 from server.cluster import PATIENT, WAIT_S, Cluster, eventually
 from server.test_calls import ANSWER, CALL
-from server.test_followed_calls import Follower, waits_by_call
+from server.test_subscriptions import Follower, waits_by_call
 
 import marble
 from marble.client.leader_client import act, open_session

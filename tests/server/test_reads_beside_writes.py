@@ -18,7 +18,6 @@ from server.test_calls import connect
 
 import marble
 from marble.database import Database
-from marble.model.changes import ChangesRequest
 from marble.node import engine
 from marble.node.local import LocalBackend
 
@@ -132,8 +131,7 @@ def test_a_write_of_another_row_lets_rows_expire(place: Place) -> None:
             assert backend.machine.applied_index >= index
 
 
-@pytest.mark.parametrize("told_by", ["scan", "position"])
-def test_a_sole_voter_knows_every_index_that_it_has_told(make_cluster: Callable[..., Cluster], told_by: str) -> None:
+def test_a_sole_voter_knows_every_index_that_it_has_told(make_cluster: Callable[..., Cluster]) -> None:
     """It asks nobody what is committed, and the entry may be one whose own caller has no answer yet."""
     cluster = make_cluster(1, **PATIENT)
     backend, keys = cluster.servers[1].backend, itertools.count()
@@ -146,16 +144,12 @@ def test_a_sole_voter_knows_every_index_that_it_has_told(make_cluster: Callable[
             return scan.index
 
         def is_told_early() -> bool:
-            since = scanned()
-            with contextlib.closing(db._backend.changes(ChangesRequest((table.info,), since))) as changes:
-                call = changes._wait(since, [table.info])
-            with contextlib.closing(call), applying_on_demand(backend, WAIT_S) as asked:
-                tell = scanned if told_by == "scan" else lambda: call.take(0.01)[0]
+            with applying_on_demand(backend, WAIT_S) as asked:
                 last = backend.machine.applied_index
                 thread.submit(other.write, {"id": next(keys), "name": ""}, if_absent=True)
                 with contextlib.suppress(AssertionError):
-                    eventually(lambda: tell() > last, "a later index", 5)
-                index, is_early = tell(), not asked.is_set()
+                    eventually(lambda: scanned() > last, "a later index", 5)
+                index, is_early = scanned(), not asked.is_set()
                 table.changes(index).close()
             return is_early and index > last
 

@@ -109,8 +109,8 @@ def test_a_holder_hears_that_nobody_has_renewed_his_lease(tmp_path: Path, monkey
 def test_no_partition_is_left_out_of_changes(tmp_path: Path) -> None:
     with marble.open(tmp_path) as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=2)
-        # They rest without a thread, and need one at their end.
-        with table.changes(timeout_s=2) as changes, lacking("marble-partition-changes"):
+        # They wait without a thread, and need one at their end.
+        with table.changes(timeout_s=3) as changes, lacking("marble-feed"):
             with pytest.raises(RuntimeError, match=threads.LACKING) as first:
                 list(changes)
             with pytest.raises(RuntimeError) as again:

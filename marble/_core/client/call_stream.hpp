@@ -1,6 +1,6 @@
 // Small calls of many threads to one node, on one stream. The other end of it is marble/_core/net/replication/client_calls.hpp.
 //
-// Who follows tables has a call that waits at the node for as long as he likes, and counts as nothing under way (followed_changes.hpp).
+// A fetch of changes waits at the node for any length of time, and holds up no other call.
 //
 // Look-ups of one table that come while others of its group are under way go out together, and share an answer. What changes something goes out
 // together, too, but is answered by itself. Plain writes come from pipelines, which know how much may be under way.
@@ -27,6 +27,7 @@
 #include <numeric>
 #include <string>
 #include <unordered_map>
+#include <unordered_set>
 #include <utility>
 #include <vector>
 
@@ -36,7 +37,6 @@
 #include "net/calls.hpp"
 #include "raft/entry_batch.hpp"
 #include "net/flight_objects.hpp"
-#include "client/followed_changes.hpp"
 #include "lsm/gather.hpp"
 #include "rows/key_codec.hpp"
 #include "client/pipeline.hpp"
@@ -164,41 +164,25 @@ class CallStream final : public LineStream {
     SendAll(&lock);
   }
 
-  // -- who follows tables
+  // -- subscriptions
 
-  // Waits for entries behind `since` that change one of `tables`. `wanted`: the one whose entries are to come; 0: only word of them.
-  FollowedRef Follow(uint32_t group, const std::vector<uint32_t>& tables, uint32_t wanted, uint64_t since) {
-    auto followed = std::make_shared<Followed>(since);
-    std::string payload(reinterpret_cast<const char*>(&since), sizeof(since));
-    payload.append(reinterpret_cast<const char*>(tables.data()), tables.size() * sizeof(uint32_t));
+  // `number` has `kFetchBit`. `Read` returns the answers.
+  void Fetch(uint64_t number, uint32_t group, std::string payload) {
     std::unique_lock lock(mutex_);
-    if (ended_) {
-      followed->End();
-      return followed;
-    }
-    followed->number = ++last_;
-    if (followed_.empty() && sent_.empty()) heard_ = Clock::now();
-    followed_[last_] = followed;
+    if (ended_) return;
+    if (fetches_.empty() && sent_.empty()) heard_ = Clock::now();
+    fetches_.insert(number);
     NoteOwed();
-    following_.emplace_back(Call{last_, 0, 0, group, wanted, kFollow, 0, 0, {}}, std::move(payload));
+    following_.emplace_back(Call{number, 0, 0, group, 0, kFetch, 0, 0, {}}, std::move(payload));
     SendAll(&lock);
-    return followed;
   }
-  // What comes next is taken, unless it has none for `slice_s`. The node is to hear of it now and then.
-  Followed::News Take(const FollowedRef& followed, double slice_s) {
-    auto news = followed->Take(slice_s);
-    if (const uint64_t taken = followed->OwedWord(); taken > 0) TellOf(*followed, std::string(reinterpret_cast<const char*>(&taken), sizeof(taken)));
-    return news;
-  }
-  // It waits no longer.
-  void Leave(const FollowedRef& followed) {
-    followed->End();
-    {
-      const std::lock_guard lock(mutex_);
-      if (followed_.erase(followed->number) == 0) return;
-      NoteOwed();
-    }
-    TellOf(*followed, "");
+  // Tells the node to forget a fetch, unless it has had its last answer.
+  void CancelFetch(uint64_t number) {
+    std::unique_lock lock(mutex_);
+    if (fetches_.erase(number) == 0) return;
+    NoteOwed();
+    following_.emplace_back(Call{number, 0, 0, 0, 0, kFetch, 0, 0, {}}, "");
+    SendAll(&lock);
   }
 
   // -- plain writes
@@ -242,9 +226,9 @@ class CallStream final : public LineStream {
     std::vector<AskedRef> asked;    // calls of those who do not wait
     std::vector<uint64_t> written;  // lines with answers for such
     std::vector<PartAnswer> ended;  // lines, and how they have
-    std::vector<uint64_t> followed;  // calls of those who rest, and have something to take
+    std::vector<std::pair<CallAnswer, std::shared_ptr<arrow::Buffer>>> fetched;  // answers to fetches of changes
 
-    bool empty() const { return asked.empty() && written.empty() && ended.empty() && followed.empty(); }
+    bool empty() const { return asked.empty() && written.empty() && ended.empty() && fetched.empty(); }
   };
   News Read() {
     News news;
@@ -258,8 +242,10 @@ class CallStream final : public LineStream {
       }
       std::map<uint64_t, std::vector<uint64_t>> written;
       for (auto& [answer, payload] : answers) {
-        if (answer.outcome != kWritten) {
-          if (!TakeFollowed(answer, payload, &news)) TakeAnswer(answer, std::move(payload));
+        if ((answer.number & kFetchBit) != 0) {
+          if (TakeFetched(answer)) news.fetched.emplace_back(answer, std::move(payload));
+        } else if (answer.outcome != kWritten) {
+          TakeAnswer(answer, std::move(payload));
         } else if (answer.index == kRefused || answer.index == kUnknown) {
           news.ended.push_back({answer.number, answer.index});
         } else {
@@ -284,11 +270,10 @@ class CallStream final : public LineStream {
     ended_ = true;
     for (const AskedRef& asked : waiting_) Finish(asked, Asked::kNotHere);
     for (const auto& [number, asked] : sent_) Finish(asked, Asked::kLost);
-    for (const auto& [number, followed] : followed_) followed->End();
     waiting_.clear();
     sent_.clear();
     parked_.clear();
-    followed_.clear();
+    fetches_.clear();
     lines_.clear();
     NoteOwed();
     Tell(&lock);
@@ -314,7 +299,7 @@ class CallStream final : public LineStream {
 
  private:
   using Clock = std::chrono::steady_clock;
-  // What the node owes: answers to calls; news to who follows tables, or a sign of life; or nothing.
+  // What the node owes: answers to calls; changes or a heartbeat; or nothing.
   enum class Owed { kNothing, kNews, kAnswers };
   struct UnderWay {
     size_t messages = 0, calls = 0;
@@ -331,7 +316,7 @@ class CallStream final : public LineStream {
   static constexpr int64_t kHeldMax = 4 << 20;
   static constexpr uint32_t kTogetherMax = 4096;  // keys
   static constexpr size_t kBytesMax = 256 << 10;  // of these
-  static constexpr double kBeatsLateS = 2;        // a node says something each second to who follows tables
+  static constexpr double kBeatsLateS = 2;        // a node sends a heartbeat each second while fetches wait
   static constexpr size_t kChangesMax = 2;        // messages with changes under way
 
   static Call HeadOfLookUp(const CallTable& table) { return {0, 0, 0, table.group, table.id, kGet, 0, 0, table.local, 0}; }
@@ -364,7 +349,7 @@ class CallStream final : public LineStream {
   }
 
   // After each change of what is owed, with the lock.
-  void NoteOwed() { owed_now_ = !sent_.empty() ? Owed::kAnswers : followed_.empty() ? Owed::kNothing : Owed::kNews; }
+  void NoteOwed() { owed_now_ = !sent_.empty() ? Owed::kAnswers : fetches_.empty() ? Owed::kNothing : Owed::kNews; }
 
   // What a group is asked in each of these goes out together.
   enum Line : uint64_t { kReads, kLocalReads, kChanges, kSteps, kLines };
@@ -465,20 +450,12 @@ class CallStream final : public LineStream {
     sending_ = false;
   }
 
-  void TellOf(const Followed& followed, std::string payload) {
-    std::unique_lock lock(mutex_);
-    following_.emplace_back(Call{0, 0, followed.number, 0, 0, kFollow, 0, 0, {}}, std::move(payload));
-    SendAll(&lock);
-  }
-  // False: it is not for who follows tables.
-  bool TakeFollowed(const CallAnswer& answer, const std::shared_ptr<arrow::Buffer>& payload, News* news) {
+  // False: it is a heartbeat, or the fetch was cancelled.
+  bool TakeFetched(const CallAnswer& answer) {
     const std::lock_guard lock(mutex_);
-    const auto found = followed_.find(answer.number);
-    if (found == followed_.end()) return answer.outcome == kQuiet;
-    const FollowedRef followed = found->second;
-    if (answer.outcome != kQuiet && answer.outcome != kDone) followed_.erase(found);
+    if (!fetches_.contains(answer.number)) return false;
+    if (answer.outcome != kQuiet && answer.outcome != kPart) fetches_.erase(answer.number);
     NoteOwed();
-    if (followed->Add(answer, payload)) news->followed.push_back(answer.number);
     return true;
   }
 
@@ -552,8 +529,8 @@ class CallStream final : public LineStream {
   std::mutex mutex_;
   std::deque<AskedRef> waiting_;
   std::unordered_map<uint64_t, AskedRef> sent_, parked_;  // by their numbers
-  std::unordered_map<uint64_t, FollowedRef> followed_;      // by their numbers
-  std::vector<std::pair<Call, std::string>> following_;     // what the node is to hear of these, and of those that are parked
+  std::unordered_set<uint64_t> fetches_;                    // the numbers of those that are open
+  std::vector<std::pair<Call, std::string>> following_;     // fetches and parked calls that are not sent yet
   const Waking waking_ = std::make_shared<Waking::element_type>(0);
   std::atomic<int64_t> gathered_ = 0;            // calls that wait for these alone
   std::unordered_map<uint64_t, UnderWay> owed_;  // by line

@@ -20,11 +20,12 @@ cdef extern from "client/call_stream.hpp" namespace "marble" nogil:
         uint32_t group, table, kind
 
     cdef cppclass CCallAnswer "marble::CallAnswer":
-        uint64_t index
+        uint64_t number, index
         int64_t value
         uint32_t outcome
 
-    const uint32_t kDone, kFailed, kTooMany, kAllRows, kScan, kDefinition, kIndexScan, kAwaitLease
+    const uint32_t kDone, kFailed, kTooMany, kAllRows, kScan, kDefinition, kIndexScan, kAwaitLease, kElsewhere
+    const uint64_t kFetchBit
 
     CCall NoCall "marble::Call"()
     CResult[shared_ptr[CRecordBatch]] DecodePayload(shared_ptr[CBuffer] payload, const shared_ptr[CSchema]& schema)
@@ -38,21 +39,6 @@ cdef extern from "client/call_stream.hpp" namespace "marble" nogil:
         shared_ptr[CRecordBatch] rows
         CSource source
 
-    cdef enum class CFollowedState "marble::Followed::State":
-        kNothing "marble::Followed::kNothing"
-        kEnded "marble::Followed::kEnded"
-
-    cdef cppclass CFollowedNews "marble::Followed::News":
-        CFollowedState state
-        uint64_t index
-        vector[shared_ptr[CBuffer]] entries
-
-    cdef cppclass CFollowed "marble::Followed":
-        uint64_t number
-        cbool Begins(double slice_s)
-        cbool Rest(double quiet_s)
-        CFollowedNews Take(double slice_s)
-
     cdef cppclass CPartAnswer "marble::PartAnswer":
         uint64_t line, index
 
@@ -62,7 +48,7 @@ cdef extern from "client/call_stream.hpp" namespace "marble" nogil:
         vector[shared_ptr[CAsked]] asked
         vector[uint64_t] written
         vector[CPartAnswer] ended
-        vector[uint64_t] followed
+        vector[pair[CCallAnswer, shared_ptr[CBuffer]]] fetched
         cbool empty()
 
     cdef cppclass CCallStream "marble::CallStream":
@@ -73,9 +59,8 @@ cdef extern from "client/call_stream.hpp" namespace "marble" nogil:
         cbool GatherChange(const CCall& head, const string& payload, uint64_t ticket)
         void Post(const CCall& head, const string& payload, uint64_t ticket)
         void Park(const CCall& head, const string& payload, uint64_t ticket)
-        shared_ptr[CFollowed] Follow(uint32_t group, const vector[uint32_t]& tables, uint32_t wanted, uint64_t since)
-        CFollowedNews Take(const shared_ptr[CFollowed]& followed, double slice_s)
-        void Leave(const shared_ptr[CFollowed]& followed)
+        void Fetch(uint64_t number, uint32_t group, string payload)
+        void CancelFetch(uint64_t number)
         void SetLine(uint64_t line, shared_ptr[CPipeline] pipeline)
         shared_ptr[CCaller] NewCaller(double patience_s)
         cbool MaySend()
@@ -157,46 +142,21 @@ cdef class CallTable:
 
 
 @cython.final
-cdef class Followed:
-    """A call that waits for changes of tables. One thread waits for it; any may close it."""
+@cython.no_gc_clear
+cdef class FetchCall:
+    """An open fetch of changes. Dropping it cancels the fetch, and runs no Python code that could swallow a Ctrl-C."""
 
-    cdef weak_ptr[CCallStream] stream  # Its socket is to go when it ends.
-    cdef shared_ptr[CFollowed] core
-    cdef dict resting  # Its stream's.
-
-    def rest(self, wake, double quiet_s):
-        cdef uint64_t number = self.core.get().number
-        # First: who hears answers needs Python's lock to look there.
-        self.resting[number] = wake
-        if not self.core.get().Rest(quiet_s) and self.resting.pop(number, None) is not None:
-            wake()
-
-    def begins(self, double patience_s):
-        cdef cbool begun
-        with nogil:
-            begun = self.core.get().Begins(patience_s)
-        return begun
-
-    def take(self, double patience_s):
-        cdef CFollowedNews news
-        cdef shared_ptr[CCallStream] stream = self.stream.lock()
-        with nogil:
-            news = self.core.get().Take(0) if stream.get() == NULL else stream.get().Take(self.core, patience_s)
-        PyErr_CheckSignals()
-        return news.index, [wrap_buffer(each) for each in news.entries], news.state != CFollowedState.kEnded
-
-    def close(self):
-        self.resting.pop(self.core.get().number, None)
-        self._leave()
+    cdef weak_ptr[CCallStream] stream  # Its socket is to close when it ends.
+    cdef dict callbacks  # Its stream's.
+    cdef pid_t process
+    cdef readonly uint64_t number
 
     def __dealloc__(self):
-        self._leave()
-
-    cdef void _leave(self) noexcept:
         cdef shared_ptr[CCallStream] stream = self.stream.lock()
-        if stream.get() != NULL:
+        if stream.get() != NULL and self.process == getpid():
+            self.callbacks.pop(self.number, None)
             with nogil:
-                stream.get().Leave(self.core)
+                stream.get().CancelFetch(self.number)
 
 
 cdef object _scanned(const CAsked* asked, schema):
@@ -246,14 +206,14 @@ cdef class CallStream:
     cdef shared_ptr[CCallStream] core
     cdef dict _futures
     cdef dict _lines  # Of plain writes: the pipelines, by their numbers.
-    cdef dict _resting  # What wakes those who follow tables and have no thread, by the numbers of their calls.
+    cdef dict _fetches  # The callbacks of fetches of changes, by the numbers of their calls.
     cdef uint64_t _latest, _latest_line
     cdef bint _has_sender
     cdef readonly bint ended
 
     def __cinit__(self, _CRecordBatchWriter writer not None, _MetadataRecordBatchReader reader not None):
         self.core = MakeCalls(writer.writer, reader.reader)
-        self._futures, self._lines, self._resting = {}, {}, {}
+        self._futures, self._lines, self._fetches = {}, {}, {}
 
     def get_row(self, CallTable table not None, tuple key not None, double patience_s):
         cdef string encoded
@@ -359,12 +319,19 @@ cdef class CallStream:
         self._hand_over()
         return future
 
-    def follow(self, uint32_t group, vector[uint32_t] tables, uint32_t wanted, uint64_t since):
-        cdef Followed followed = Followed.__new__(Followed)
+    def fetch(self, uint32_t group, string payload, callback):
+        cdef FetchCall call = FetchCall.__new__(FetchCall)
+        self._latest += 1
+        call.number, call.callbacks, call.process = kFetchBit | self._latest, self._fetches, getpid()
+        call.stream = weak_ptr[CCallStream](self.core)
+        self._fetches[call.number] = callback
+        if self.ended and self._fetches.pop(call.number, None) is not None:
+            return None
+        self.core.get().Hurry(unread_bytes_max())
         with nogil:
-            followed.core = self.core.get().Follow(group, tables, wanted, since)
-        followed.stream, followed.resting = weak_ptr[CCallStream](self.core), self._resting
-        return followed
+            self.core.get().Fetch(call.number, group, payload)
+        self._hand_over()
+        return call
 
     def get_each_async(self, CallTable table not None, list keys not None):
         cdef vector[string] encoded
@@ -466,9 +433,9 @@ cdef class CallStream:
         with nogil:
             news = self.core.get().Read()
         self._tell(news.asked)
-        for number in news.followed:
-            if (wake := self._resting.pop(number, None)) is not None:
-                wake()
+        for fetched in news.fetched:
+            if (callback := self._fetches.get(fetched.first.number)) is not None:
+                callback(fetched.first.number, fetched.first.outcome, fetched.first.index, wrap_buffer(fetched.second))
         if not (news.written.empty() and news.ended.empty()):
             self.core.get().Hold()
             try:
@@ -522,8 +489,9 @@ cdef class CallStream:
                 _tell_changed(future, NULL)
             else:
                 future.set_result(False)
-        while self._resting:
-            self._resting.popitem()[1]()
+        while self._fetches:
+            number, callback = self._fetches.popitem()
+            callback(number, kElsewhere, 0, pa.py_buffer(b""))
 
     def let_go(self):
         with nogil:

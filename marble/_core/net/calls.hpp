@@ -41,22 +41,24 @@ struct CallAnswer {
 static_assert(sizeof(Call) == 64 && sizeof(CallAnswer) == 32);
 
 constexpr uint32_t kGet = 128;     // Kinds below are those of entries.
-constexpr uint32_t kFollow = 129;  // Has an answer each time that tables have changed.
 constexpr uint32_t kScan = 130;    // small_scan.hpp
 constexpr uint32_t kDefinition = 131;
 constexpr uint32_t kIndexScan = 132;  // Its payload is a ticket.
 constexpr uint32_t kAwaitLease = 133;
+constexpr uint32_t kFetch = 134;  // Fetches one step of a subscription (marble/transport/wire/change_calls.py).
 
 inline bool IsRead(const Call& call) { return call.kind == kGet || call.kind == kScan || call.kind == kDefinition || call.kind == kIndexScan; }
 
-constexpr uint64_t kFollowAheadMax = 256 << 10;  // Bytes that who follows is sent without having taken others, and one answer.
+// Set in the numbers of kFetch calls. Alone it is the number of the heartbeat that a node sends while such calls wait.
+constexpr uint64_t kFetchBit = uint64_t{1} << 63;
 
 constexpr uint32_t kDone = 0;
 constexpr uint32_t kElsewhere = 1;  // Nothing was done: ask in another way, or another node.
 constexpr uint32_t kFailed = 2;     // The payload says why, as an ack of a write does (marble/transport/wire/acks.py).
 constexpr uint32_t kWritten = 3;    // `number` and `index` are a `PartAnswer`.
-constexpr uint32_t kQuiet = 4;      // A kFollow has its answer still to come: nothing has happened up to `index`.
+constexpr uint32_t kQuiet = 4;      // A subscriber's call stays open: its tables have not changed up to `index`.
 constexpr uint32_t kTooMany = 5;    // These rows need a stream of their own, to this node: they are many, or held.
+constexpr uint32_t kPart = 6;       // A part of a snapshot. The node keeps the rest until the call is continued or cancelled.
 constexpr uint64_t kHello = 0;      // The number of the first answer, which says that calls are taken; `kElsewhere`: no longer.
 
 // `payload` may be a few bytes short of the whole number that it takes.

@@ -5,8 +5,8 @@ A ticket is JSON with these keys, of which only the first must be there::
     {"changes": [table, ...], "ids": [id, ...], "since": i, "until": i, "timeout_ms": n, "snapshot": true or false, "spans": true or false,
      "before": true or false}
 
-They mean what `marble.model.changes.ChangesRequest` says; ``ids`` are those of the tables, in the same order, for who means a table and no
-other that got its name later.
+They mean what `marble.model.changes.ChangesRequest` says; ``ids`` are those of the tables, in the same order, so that a later table of the
+same name is refused.
 
 A message has the rows of `marble.model.changes.change_schema`. If several tables were asked for, it has a column for each of them, called
 like it, and at most one row: the list of its changes as structs, or null. Its ``app_metadata`` is the index up to which everything was
@@ -21,16 +21,14 @@ from dataclasses import dataclass
 from typing import Annotated, Final
 
 import pyarrow as pa
-import pyarrow.types as pt
 from msgspec import Meta, Raw
 
-from marble.errors import ProtocolError, UsageError
+from marble.errors import UsageError
 from marble.lsm import payload
-from marble.model.changes import ChangesRequest, ChangeStep, change_schema
-from marble.model.key_ranges import KeySpan
+from marble.model.changes import ChangeStep, change_schema
 from marble.model.schema import TableInfo, check_table_name
-from marble.transport.wire.json_values import Message, Positive, Unsigned, decode_json, encode_json
-from marble.transport.wire.tables import TICKET_BYTES_MAX, decode_index, encode_index
+from marble.transport.wire.json_values import Message, Positive, Unsigned, decode_json
+from marble.transport.wire.tables import TICKET_BYTES_MAX, encode_index
 
 TABLES_MAX: Final = 256
 """Tables that are followed together."""
@@ -64,23 +62,8 @@ class ChangesTicket:
     before: bool = False
 
 
-def encode_changes_ticket(request: ChangesRequest) -> bytes:
-    """The ticket of `request`, for ``pyarrow.flight.Ticket``."""
-    asked = {
-        "changes": [info.name for info in request.tables],
-        "ids": [info.id for info in request.tables],
-        "since": request.since,
-        "until": request.until,
-        "timeout_ms": None if request.timeout_s is None else int(request.timeout_s * 1000),
-        "snapshot": request.snapshot or None,
-        "spans": request.spans or None,
-        "before": request.before or None,
-    }
-    return encode_json({key: value for key, value in asked.items() if value is not None})
-
-
 def decode_changes_ticket(data: bytes) -> ChangesTicket | None:
-    """The inverse of `encode_changes_ticket`; None if `data` asks for something else.
+    """What a ticket asks for; None if `data` asks for something else.
 
     Raises
     ------
@@ -111,19 +94,6 @@ def stream_schema(tables: Sequence[TableInfo], before: bool = False) -> pa.Schem
     return pa.schema([(info.name, pa.list_(pa.struct(list(change_schema(info, before))))) for info in tables])
 
 
-def fits_stream(tables: Sequence[TableInfo], schema: pa.Schema) -> bool:
-    """Whether `schema` is that of messages about `tables`, whatever columns these had when the changes were made."""
-    last = list(change_schema(tables[0]))[-4:]
-    if len(tables) == 1:
-        return list(schema)[-4:] == last
-    parts = [
-        field.type.value_type for field in schema if pt.is_list(field.type) and pt.is_struct(field.type.value_type)
-    ]
-    return schema.names == [info.name for info in tables] == schema.names[: len(parts)] and all(
-        [part.field(i) for i in range(part.num_fields)][-4:] == last for part in parts
-    )
-
-
 def encode_step(tables: Sequence[TableInfo], schema: pa.Schema, step: ChangeStep) -> tuple[pa.RecordBatch, bytes]:
     """`step` as a message of `schema`: its batch and its metadata."""
     told = b"" if step.index is None else encode_index(step.index)
@@ -144,31 +114,5 @@ def encode_step(tables: Sequence[TableInfo], schema: pa.Schema, step: ChangeStep
     return pa.RecordBatch.from_arrays(columns, schema=schema), told
 
 
-def _decode_span(data: bytes) -> KeySpan:
-    try:
-        return payload.decode_span(pa.py_buffer(data))
-    except UsageError as error:
-        raise ProtocolError(str(error)) from None
-
-
 def _empty(schema: pa.Schema) -> pa.RecordBatch:
     return pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema)
-
-
-def decode_step(tables: Sequence[TableInfo], batch: pa.RecordBatch, told: pa.Buffer | None) -> ChangeStep:
-    """The inverse of `encode_step`. Raises ProtocolError."""
-    digits, _, rest = (b"" if told is None else told.to_pybytes()).partition(b" ")
-    index = decode_index(digits) if digits else None
-    span = _decode_span(rest) if rest else None
-    if not batch.num_rows:
-        return ChangeStep({}, index, span)
-    if len(tables) == 1:
-        return ChangeStep({tables[0].id: batch}, index, span)
-    if batch.num_rows != 1:
-        raise ProtocolError("a message about several tables must have one row")
-    found = {}
-    for info, column in zip(tables, batch.columns, strict=True):
-        if column.null_count == 0:
-            fields = [column.type.value_type.field(i) for i in range(column.type.value_type.num_fields)]
-            found[info.id] = pa.RecordBatch.from_arrays(column.flatten().flatten(), schema=pa.schema(fields))
-    return ChangeStep(found, index)

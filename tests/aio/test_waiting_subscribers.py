@@ -1,4 +1,4 @@
-"""Who follows changes by a stream of his own has no thread while he waits, and gets what a thread would."""
+"""A task uses no thread while it waits for changes, and gets what a thread would."""
 
 from __future__ import annotations
 
@@ -14,10 +14,9 @@ from aio.conftest import Connect
 from aio.running import next_turn, run, wait_until
 
 import marble.aio
-from marble.database.followed_streams import FollowedStreams
 from marble.errors import UnavailableError
 from marble.model.changes import ChangeStep
-from marble.node.changes import LocalChanges
+from marble.node.changes import ChangeCursor
 
 SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string())])
 FOLLOWERS = 60
@@ -51,20 +50,20 @@ async def take(changes: AsyncIterator[Any], count: int) -> list[int]:
 
 
 def following_threads() -> int:
-    names = "marble-aio-follow", "marble-changes-again", "marble-partition-changes"
+    names = "marble-changes-again", "marble-partition-changes"
     return sum(thread.name in names for thread in threading.enumerate())
 
 
 @pytest.mark.slow(sample=1)
-def test_a_table_has_no_thread_for_those_who_share_its_stream(connect: Connect) -> None:
+def test_many_tables_need_no_thread_each(connect: Connect) -> None:
     async def main() -> None:
         async with connect() as db:
-            tables = [await made(db) for _ in range(60)]
+            tables = [await made(db) for _ in range(100)]
             before = threading.active_count()
             followers = await asyncio.gather(*(table.changes().__aenter__() for table in tables))
             taking = asyncio.gather(*(take(each, 1) for each in followers))
             await next_turn()
-            await wait_until(lambda: threading.active_count() < before + 30, "the end of the tables' threads")
+            await wait_until(lambda: threading.active_count() < before + 50, "the end of the tables' threads")
             for number, table in enumerate(tables):
                 await write(table, range(number, number + 1))
             assert await taking == [[number] for number in range(len(tables))]
@@ -112,28 +111,26 @@ def test_the_end_of_its_time_wakes_who_waits(connect: Connect, partitions: int |
 
 def fail_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next step that is read out of a log."""
-    read, errors = LocalChanges._read, [UnavailableError("nobody answers")]
+    read, errors = ChangeCursor._read, [UnavailableError("nobody answers")]
 
-    def failing(self: LocalChanges, first: int, end: int) -> ChangeStep | None:
+    def failing(self: ChangeCursor, first: int, end: int) -> ChangeStep | None:
         if errors:
             raise errors.pop()
         return read(self, first, end)
 
-    monkeypatch.setattr(LocalChanges, "_read", failing)
+    monkeypatch.setattr(ChangeCursor, "_read", failing)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_who_waits_hears_of_an_outage_and_goes_on_after_it(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     options, follow = KINDS[kind]
-    rests, rest = threading.Event(), FollowedStreams._rest
-    monkeypatch.setattr(FollowedStreams, "_rest", lambda *arguments: (rest(*arguments), rests.set()))
 
     async def main() -> None:
         async with marble.aio.connect(":memory:") as db:
             table = await made(db, **options)
             async with follow(db, table) as changes:
                 waiting = asyncio.ensure_future(anext(changes))
-                await wait_until(rests.is_set, "the follower to rest")
+                await wait_until(lambda: changes._stream._waiter is not None, "the task to wait")
                 fail_once(monkeypatch)
                 await write(table, range(3))
                 with pytest.raises(UnavailableError, match="nobody answers"):

@@ -1,9 +1,10 @@
-"""Followers that catch up get what the log would give, and it is asked once for all of them."""
+"""Subscribers that catch up get what the log would give, and it is read once for all of them."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
@@ -13,8 +14,8 @@ from server.conftest import make_cluster
 import marble
 from marble._core.raft import EntryGatherer, Proposal, build_entries
 from marble.logstore.log import Log
-from marble.node import shared_reads
-from marble.node.shared_reads import SharedReads
+from marble.node import entry_cache
+from marble.node.entry_cache import EntryCache
 from marble.types import EntryKind
 
 __all__ = ["make_cluster"]
@@ -23,9 +24,9 @@ ENTRIES = 1000
 
 
 class CountingLog:
-    def __init__(self, chance: random.Random) -> None:
+    def __init__(self, chance: random.Random, group: int = 0) -> None:
         payloads = (pa.py_buffer(chance.randbytes(64 * chance.choice([1, 1, 2, 40]))) for _ in range(ENTRIES))
-        self.entries = build_entries(0, 1, 1, [Proposal(EntryKind.COMMAND, 0, each) for each in payloads])
+        self.entries = build_entries(group, 1, 1, [Proposal(EntryKind.COMMAND, 0, each) for each in payloads])
         self.given = 0
 
     def first_index(self, group: int) -> int:
@@ -43,22 +44,35 @@ class CountingLog:
 
 @pytest.mark.parametrize("kept", [0, 100_000, 10_000_000])
 def test_it_gives_what_the_log_has(kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_reads, "KEPT_BYTES_MAX", kept)
+    monkeypatch.setattr(entry_cache, "CACHE_BYTES_MAX", kept)
     chance = random.Random(kept)
     log = CountingLog(chance)
     for _ in range(20):
-        shared = SharedReads()
+        shared = EntryCache(log)
         for _ in range(20):
             first = chance.randint(1, ENTRIES)
             end, bytes_max = chance.randint(first, ENTRIES) + 1, chance.choice([1, 30_000, 100_000, 1 << 22])
-            assert shared.read(log, 0, first, end, bytes_max).equals(log.read(0, first, end, bytes_max))
+            assert shared.read(0, first, end, bytes_max).equals(log.read(0, first, end, bytes_max))
             assert sum(run.nbytes for run in shared._runs) <= kept
 
 
+def test_groups_share_the_bound_and_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(entry_cache, "CACHE_BYTES_MAX", 300_000)
+    chance = random.Random(3)
+    logs = [CountingLog(chance, group) for group in range(3)]
+    cache = EntryCache(SimpleNamespace(read=lambda group, *more: logs[group].read(group, *more)))
+    for _ in range(300):
+        first = chance.randint(1, ENTRIES - 100)
+        for group in chance.sample(range(3), 2):
+            asked = group, first, first + chance.choice([1, 100]), 1 << 22
+            assert cache.read(*asked).equals(logs[group].read(*asked))
+        assert sum(run.nbytes for run in cache._runs) <= 300_000
+
+
 def test_a_log_that_grows_is_read_about_once() -> None:
-    log, shared = CountingLog(random.Random(1)), SharedReads()
+    shared = EntryCache(log := CountingLog(random.Random(1)))
     for end in range(10, ENTRIES, 5):
-        assert shared.read(log, 0, 1 + end % 7, end, 1 << 22).num_rows == end - 1 - end % 7
+        assert shared.read(0, 1 + end % 7, end, 1 << 22).num_rows == end - 1 - end % 7
     assert log.given < 6 * ENTRIES  # By themselves they would read a hundred times as many.
 
 

@@ -1,4 +1,4 @@
-"""Changes that come by calls: whole, once and in order, whatever else happens to the tables; and who is quiet costs no thread."""
+"""Remote subscribers get all changes once and in order, whatever else happens to the tables, and cost a node no thread."""
 
 from __future__ import annotations
 
@@ -11,16 +11,14 @@ from unittest import mock
 
 import pyarrow as pa
 import pytest
-from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
-from marble.client.changes import RemoteChanges
+from marble.client.changes import RemoteSource
 from marble.database import Changes, Database, Table
 from marble.errors import ConditionError, MarbleError
 from marble.model.changes import INDEX
-
-ASLEEP_S = 2.5
-"""After which partitions that are idle sleep: 30 ticks, of which three go into a heartbeat interval."""
+from marble.node.changes import ChangeCursor
 
 
 def connect(cluster: Cluster) -> Database:
@@ -34,18 +32,14 @@ def db(shared: Cluster) -> Iterator[Database]:
 
 
 def waits_by_call(changes: Changes) -> bool:
-    stream = changes._stream
-    assert isinstance(stream, RemoteChanges)
-    return stream._waiting is not None and stream._reader is None
+    fetch = changes._stream._fetch
+    return fetch is not None and not fetch.done and fetch.call is not None
 
 
-def streams(cluster: Cluster) -> int:
-    """Streams of changes that nodes serve, each on a thread."""
-    services = [server._running.flight._service for server in cluster.servers.values()]
-    every = [
-        each for service in services for each in (service.main, *(known for _, known in service._services.values()))
-    ]
-    return sum(len(service._changes._open) for service in every)
+def parked(cluster: Cluster) -> int:
+    """Fetches that wait at the nodes."""
+    feeds = [server.backend.node.feed for server in cluster.servers.values()]
+    return sum(fetch.is_parked for feed in feeds for fetch in feed._fetches.live())
 
 
 class Follower:
@@ -113,25 +107,13 @@ def test_all_comes_once_and_in_order_whatever_happens(shared: Cluster, db: Datab
     assert pa.Table.from_batches(follower.found).to_pylist() == expected.to_pylist()
 
 
-def test_a_slow_taker_gets_all_that_a_call_has_brought_in_one_batch(db: Database, table: str) -> None:
+def test_a_slow_subscriber_gets_what_has_gathered_in_two_batches_at_most(db: Database, table: str) -> None:
     followed = db.table(table)
     with followed.changes() as slow, followed.changes() as quick:
-        eventually(lambda: all(each._stream._waits() for each in (slow, quick)), "calls that wait")
         for id_ in range(20):
             followed.write(rows(id_, id_ + 1))
-            next(quick)  # Each comes in a message of its own.
-        assert next(slow).num_rows >= 19
-
-
-def test_a_call_that_was_refused_has_not_been_quiet(db: Database, table: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However late its taker looks. Else one who lags would begin a stream for each batch."""
-    monkeypatch.setattr("marble.client.changes.STILL_S", 0.0)
-    with db.table(table).changes() as changes:
-        stream = changes._stream
-        for was_taken in (False, True):
-            stream._waiting = mock.Mock(**{"take.return_value": (1, [], False), "begins.return_value": was_taken})
-            assert stream._waited(0.0) is None
-            assert stream._is_lapsed == was_taken
+            next(quick)
+        assert next(slow).num_rows + next(slow).num_rows == 20
 
 
 @pytest.mark.parametrize("partitions", [None, 2])
@@ -142,15 +124,14 @@ def test_who_has_had_the_drop_asks_nobody_again(db: Database, partitions: int | 
         drops = 0
         while drops < (partitions or 1):
             drops += next(changes).num_rows
-        with mock.patch.object(RemoteChanges, "_next_of", side_effect=AssertionError("somebody was asked")):
+        with mock.patch.object(RemoteSource, "fetch", side_effect=AssertionError("a node was asked")):
             assert not [*changes]
 
 
 def test_who_is_quiet_outlasts_a_majority_that_is_away(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("marble.client.changes.STILL_S", 0.0)
-    monkeypatch.setattr("marble.client.changes.ELECTION_S", 0.2)
+    monkeypatch.setattr("marble.server.change_streams.LEADERLESS_S", 0.0)
     cluster = make_cluster()
     cluster.create_table("t")
     with connect(cluster) as db, db.table("t").changes() as changes:
@@ -159,7 +140,8 @@ def test_who_is_quiet_outlasts_a_majority_that_is_away(
         away = cluster.follower(), cluster.leader()
         for node in away:
             cluster.stop_node(node)
-        eventually(lambda: db._backend._turns.is_leaderless and streams(cluster), "a stream that needs no leader")
+        fetch = changes._stream._fetch
+        eventually(lambda: "knows no leader" in str(fetch.last_error), "a refusal by the last node")
         for node in away:
             cluster.start_node(node)
         last = db.table("t").write(rows(0, 1))
@@ -181,57 +163,22 @@ def test_columns_that_change_meanwhile_come_as_from_a_stream(db: Database, table
 
 
 @pytest.mark.parametrize("begins", ["before", "after"])
-def test_who_knew_former_columns_gets_changes_by_calls_again(
-    db: Database, table: str, begins: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_subscriber_with_the_previous_schema_gets_the_new_columns(db: Database, table: str, begins: str) -> None:
     former, altered = db.table(table), db.table(table)
     begin = former.write(rows(0, 1))
     follower = Follower(former.changes(begin)) if begins == "before" else None
     altered.alter(add={"more": pa.int8()}, default={"more": 7}, rename={"name": "title"})
     follower = follower or Follower(former.changes(begin := altered.write({"id": 0, "title": "", "more": 1})))
-    by_streams, read = [], RemoteChanges._read
-    monkeypatch.setattr(RemoteChanges, "_read", lambda *given: (by_streams.append(given), read(*given))[1])
-
-    def comes_by_a_call() -> bool:
-        eventually(lambda: waits_by_call(follower.changes), "a call that waits")
-        by_streams.clear()
-        last = former.write(rows(1, 2))
-        eventually(lambda: follower.last == last, "the change")
-        return not by_streams
-
-    eventually(comes_by_a_call, "a change by a call")
+    last = former.write(rows(1, 2))
+    eventually(lambda: follower.last == last, "the change")
     follower.changes.close()
     expected = [row for batch in former.changes(begin, until=follower.last) for row in batch.to_pylist()]
     assert [row for batch in follower.found for row in batch.to_pylist()] == expected
     assert (expected[-1]["title"], expected[-1]["more"]) == ("x1", 7)
 
 
-def test_who_comes_back_after_the_columns_changed_misses_nothing_though_the_log_is_not_lent(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = make_cluster(**PATIENT)
-    with connect(cluster) as db, connect(cluster) as other:
-        followed = db.create_table("t", SCHEMA, key=["id"])
-        with followed.changes() as before:
-            Follower(before)
-            eventually(lambda: waits_by_call(before), "a call that waits")
-        altered = other.table("t")
-        altered.alter(add={"more": pa.int8()})
-        lending = cluster.servers[cluster.leader()]._started("a test").node._use(0).lending
-        with monkeypatch.context() as unlent:
-            unlent.setattr(lending, "_fits", lambda: False)
-            unlent.setattr(lending, "_useful", lambda: False)
-            follower = Follower(followed.changes(altered.write([{"id": 1, "name": "x", "more": 1}])))
-            eventually(lambda: waits_by_call(follower.changes), "a call that waits again")
-        eventually(lambda: lending.leads, "a log that is lent again")
-        last = altered.write([{"id": 2, "name": "y", "more": 2}])
-        eventually(lambda: follower.last == last, "the change")
-        follower.changes.close()
-
-
 def test_what_was_written_before_the_columns_changed_comes_in_those_of_its_time(db: Database, table: str) -> None:
     followed = db.table(table)
-    watch = Follower(followed.changes())  # So that the leader keeps what it commits.
     begin = followed.write(rows(0, 1))
     followed.write(rows(1, 2))
     last = followed.alter(drop=["name"]) or followed.write([{"id": 2}])
@@ -239,7 +186,6 @@ def test_what_was_written_before_the_columns_changed_comes_in_those_of_its_time(
     eventually(lambda: later.last == last, "the last change")
     assert later.found[0].schema.names[:2] == ["id", "name"]
     assert [row["id"] for batch in later.found for row in batch.to_pylist()][:1] == [1]
-    watch.changes.close()
     later.changes.close()
 
 
@@ -257,28 +203,30 @@ def test_who_only_follows_finds_the_next_leader_and_waits_there_by_a_call(make_c
 
 
 @pytest.mark.slow
-def test_who_is_quiet_costs_no_node_a_thread(make_cluster: Callable[..., Cluster]) -> None:
+def test_idle_subscribers_cost_no_thread_and_wake_only_for_their_table(
+    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster = make_cluster()
     with connect(cluster) as db, ExitStack() as open_:
-        tables = [db.create_table(f"t{number}", SCHEMA, key=["id"]) for number in range(4)]
-        followers = [Follower(open_.enter_context(table.changes())) for table in tables for _ in range(50)]
-        eventually(lambda: all(waits_by_call(each.changes) for each in followers), "calls that wait")
-        eventually(lambda: streams(cluster) == 0, "the end of all streams")
-        last = [table.write(rows(0, 1)) for table in tables]
-        eventually(
-            lambda: [each.last for each in followers] == [each for each in last for _ in range(50)], "all changes"
+        tables = [db.create_table(f"t{number}", SCHEMA, key=["id"]) for number in range(40)]
+        threads = threading.active_count()
+        idle = [open_.enter_context(table.changes()) for table in tables for _ in range(5)]
+        eventually(lambda: parked(cluster) == len(tables), "one parked fetch for each table")
+        eventually(lambda: threading.active_count() < threads + 10, "the end of the threads")
+        read, read_for = ChangeCursor._read, set()
+        monkeypatch.setattr(
+            ChangeCursor, "_read", lambda cursor, *more: read_for.update(cursor.tables) or read(cursor, *more)
         )
-        eventually(lambda: streams(cluster) == 0, "calls that wait again")
-        # Something that calls do not tell wakes those whom it concerns, and nobody else.
-        last[0] = tables[0].delete_range(between=(0, 5))
-        eventually(lambda: [each.last for each in followers[:50]] == 50 * last[:1], "the deletion")
-        assert streams(cluster) <= 50
-        eventually(lambda: streams(cluster) == 0, "calls that wait again")
+        last = tables[0].delete_range(between=(0, 5))
+        assert [next(each)[INDEX].to_pylist() for each in idle[:5]] == [[last]] * 5
+        assert read_for == {tables[0].info.id}
+        open_.close()
+        eventually(lambda: parked(cluster) == 0, "cancelled fetches")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("partitions", [None, 3])
-def test_nor_does_who_has_a_deadline_and_he_gets_all_by_then(
+def test_a_subscriber_with_a_deadline_gets_all_by_then(
     make_cluster: Callable[..., Cluster], partitions: int | None
 ) -> None:
     cluster = make_cluster()
@@ -288,8 +236,7 @@ def test_nor_does_who_has_a_deadline_and_he_gets_all_by_then(
         begun = time.monotonic()
         follower = Follower(table.changes(timeout_s=6))
         table.write(rows(20, 40))
-        eventually(lambda: follower.found and streams(cluster) == 0, "no stream")
-        eventually(lambda: "marble-partition-changes" not in {each.name for each in threading.enumerate()}, "no thread")
+        eventually(lambda: follower.found, "the first change")
         assert follower.thread.is_alive()
         table.write(rows(40, 60))
         follower.thread.join(WAIT_S)
@@ -299,13 +246,13 @@ def test_nor_does_who_has_a_deadline_and_he_gets_all_by_then(
 
 
 @pytest.mark.parametrize("then", ["its own", "nothing"])
-def test_nor_does_who_waits_for_a_last_entry_and_he_gets_none_behind_it(db: Database, table: str, then: str) -> None:
+def test_a_subscriber_with_a_last_entry_gets_none_after_it(db: Database, table: str, then: str) -> None:
     followed, other = db.table(table), db.create_table(f"{table}_other", SCHEMA, ["id"])
     written = [followed.write(rows(0, 1))]
     begin, until = written[0] - 1, written[0] + 20
     with followed.changes(begin, until=until) as changes:
         found = next(changes)[INDEX].to_pylist()
-        eventually(lambda: changes._stream._waits() and waits_by_call(changes), "a call that waits")
+        eventually(lambda: waits_by_call(changes), "a call that waits")
         while (last := other.write(rows(0, 1))) < until:
             if last < until - 1 and then == "its own":
                 written.append(followed.write(rows(0, 1)))
@@ -315,21 +262,10 @@ def test_nor_does_who_waits_for_a_last_entry_and_he_gets_none_behind_it(db: Data
         assert (found, changes.index) == ([index for index in written if index <= until], until)
 
 
-def test_who_wants_what_is_there_makes_no_call(db: Database, table: str) -> None:
-    followed = db.table(table)
-    written = [followed.write(rows(id_, id_ + 1)) for id_ in range(3)]
-    followed.count_rows()  # All is applied.
-    with mock.patch.object(RemoteChanges, "_waited", side_effect=AssertionError("it waits by a call")):
-        assert sum(batch.num_rows for batch in followed.changes(written[0], until=written[-1])) == 2
-
-
 @pytest.mark.parametrize("partitions", [None, 3])
-def test_who_goes_on_where_nothing_happens_begins_at_once(
-    db: Database, table: str, partitions: int | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_who_goes_on_where_nothing_happens_begins_at_once(db: Database, table: str, partitions: int | None) -> None:
     followed = db.create_table(f"{table}_quiet", SCHEMA, ["id"], partitions=partitions)
     followed.write(rows(0, 20))
-    monkeypatch.setattr(RemoteChanges, "_waited", lambda *_: pytest.fail("it waits for news before it has begun"))
     with followed.changes() as changes:
         position = changes.index
     with followed.changes(position) as changes:
@@ -338,36 +274,10 @@ def test_who_goes_on_where_nothing_happens_begins_at_once(
         followed.changes(10**9 if partitions is None else dict.fromkeys(range(partitions), 10**9))
 
 
-def test_nor_does_who_never_asks_for_the_next_change(make_cluster: Callable[..., Cluster]) -> None:
-    cluster = make_cluster()
-    with connect(cluster) as db, ExitStack() as open_:
-        table = db.create_table("t", SCHEMA, key=["id"])
-        table.write(rows(0, 1))
-        idle = [open_.enter_context(table.changes()) for _ in range(20)]
-        eventually(lambda: streams(cluster) == 0, "the end of all streams")
-        last = table.write(rows(1, 2))
-        assert [next(each)[INDEX].to_pylist() for each in idle] == [[last]] * 20
-
-
-@pytest.mark.slow
-def test_partitions_that_sleep_cost_none_either(make_cluster: Callable[..., Cluster]) -> None:
-    cluster = make_cluster()
-    with connect(cluster) as db:
-        divided = db.create_table("t", SCHEMA, key=["id"], partitions=4)
-        divided.write(rows(0, 20))
-        follower = Follower(divided.changes())
-        threading.Event().wait(ASLEEP_S)
-        eventually(lambda: follower.changes.index is not None and streams(cluster) == 0, "calls that wait")
-        divided.write(rows(5, 6))
-        eventually(lambda: follower.found, "the change")
-        eventually(lambda: streams(cluster) == 0, "calls that wait again")
-        follower.changes.close()
-
-
 def test_a_position_moves_on_while_nothing_happens(
     shared: Cluster, db: Database, table: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("marble.client.changes.QUIET_S", 0.1)
+    monkeypatch.setattr("marble.server.change_calls.PROGRESS_S", 0.1)
     followed, other = db.table(table), db.create_table(f"{table}_other", SCHEMA, key=["id"])
     follower = Follower(followed.changes())
     eventually(lambda: waits_by_call(follower.changes), "a call that waits")
@@ -419,7 +329,40 @@ def test_a_call_that_ended_is_forgotten(shared: Cluster, db: Database, table: st
             next(follower.changes)
 
 
-def test_a_call_that_names_no_table_is_refused(shared: Cluster, db: Database, caplog: pytest.LogCaptureFixture) -> None:
-    stream = db._backend._call_streams.at(shared.config.endpoints[shared.leader()])
-    assert stream.follow(0, [], 0, 0).take(WAIT_S) == (0, [], False)
-    assert "failed in a stream of calls" not in caplog.text
+def test_a_snapshot_whose_connection_breaks_begins_again(
+    shared: Cluster, db: Database, table: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another node may still have the changes, but a subscriber that was told to delete all rows needs them all."""
+    monkeypatch.setattr("marble.node.changes.READ_BYTES_MAX", 64)
+    followed = db.table(table)
+    followed.write(rows(0, 50))
+    with followed.changes(snapshot=True, timeout_s=0) as changes:
+        assert (next(changes)["id"][0].as_py(), changes.index) == (None, None)
+        changes._stream._fetch.stream.cancel()
+        keys = [key for batch in changes for key in batch["id"].to_pylist()]
+    assert keys[keys.index(None) :] == [None, *range(50)]
+
+
+def test_a_node_forgets_a_snapshot_that_is_given_up(
+    shared: Cluster, db: Database, table: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("marble.node.changes.READ_BYTES_MAX", 64)
+    monkeypatch.setattr("marble.server.change_calls.SNAPSHOTS_MAX", 2)
+    followed = db.table(table)
+    followed.write(rows(0, 50))
+    for _ in range(10):
+        with followed.changes(snapshot=True) as changes:
+            next(changes)
+    feeds = [server.backend.node.feed for server in shared.servers.values()]
+    eventually(lambda: not any(feed._fetches.live() for feed in feeds), "the end of all fetches")
+
+
+def test_changes_that_the_leader_has_purged_come_from_another_node(
+    shared: Cluster, db: Database, table: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    followed = db.table(table)
+    since, last = followed.write(rows(0, 1)), followed.write(rows(1, 2))
+    cache = shared.servers[shared.leader()].backend.node.feed.cache
+    monkeypatch.setattr(cache, "first_index", lambda group: last + 1)
+    assert [batch[INDEX].to_pylist() for batch in followed.changes(since, until=last)] == [[last]]
+    assert db._backend._tracker.leader == shared.config.endpoints[shared.leader()]

@@ -1,10 +1,11 @@
-"""All who follow a table on loops share one stream, and each gets what one of his own would give."""
+"""Many tasks subscribe to one table. They share fetches, and each gets what it would get alone."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import threading
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -14,17 +15,11 @@ from aio.conftest import Connect
 from aio.running import run, wait_until
 
 import marble
-from marble.aio import shared_changes
 from marble.errors import UsageError
 from marble.model.changes import INDEX, ChangeStep
-from marble.node.changes import LocalChanges
+from marble.node.changes import ChangeCursor
 
 SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string())])
-
-
-@pytest.fixture(autouse=True, params=[0, 1000], ids=["resting", "on a thread"])
-def streams(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("marble.aio.shared_changes.WAITING_MAX", request.param)
 
 
 def row(number: int) -> dict[str, Any]:
@@ -40,30 +35,22 @@ async def take(changes: marble.aio.Changes, count: int) -> list[int]:
 
 
 @pytest.mark.slow(sample=2)
-def test_a_thousand_listeners_share_a_stream(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_thousand_listeners_share_their_fetches(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with connect() as db:
             table = await db.create_table("followed", SCHEMA, ["id"])
-            begun: list[None] = []
-            follow = marble.Table.changes
-
-            def counted(*arguments: Any, **more: Any) -> Any:
-                begun.append(None)
-                return follow(*arguments, **more)
-
-            monkeypatch.setattr(marble.Table, "changes", counted)
             await table.write(row(0))
             listeners = [table.changes() for _ in range(1000)]
             await asyncio.gather(*(each.__aenter__() for each in listeners))
+            reads, read = [], ChangeCursor._read
+            monkeypatch.setattr(ChangeCursor, "_read", lambda *given: reads.append(None) or read(*given))
             for number in range(1, 6):
                 await table.write(row(number))
             assert await asyncio.gather(*(take(each, 5) for each in listeners)) == [[1, 2, 3, 4, 5]] * 1000
-            assert len(begun) < 20  # The stream, and questions about where the log is, of which many share one.
-            # Whoever goes on from where he was needs no stream either.
-            index, begun[:] = listeners[0].index, []
+            assert len(reads) < 50
+            index = listeners[0].index
             await table.write(row(6))
             assert await take(table.changes(since=index), 1) == [6]
-            assert len(begun) <= 1
             for each in listeners:
                 await each.close()
             await db.drop_table("followed")
@@ -72,9 +59,8 @@ def test_a_thousand_listeners_share_a_stream(connect: Connect, monkeypatch: pyte
 
 
 @pytest.mark.slow(sample=1)
-def test_each_gets_all_after_his_position_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever is still kept, and whoever is slow, cancelled, or comes with a state."""
-    monkeypatch.setattr(shared_changes, "KEPT_STEPS_MAX", 5)
+def test_each_gets_all_after_its_position_once(tmp_path: Path) -> None:
+    """Also if it is slow or cancelled, or begins with a snapshot."""
     pause = threading.Event()
 
     async def listen(table: marble.aio.Table, chance: random.Random, since: int, last: int) -> None:
@@ -151,37 +137,13 @@ def test_partitions_and_tables_with_the_same_id_share_nothing(tmp_path: Path) ->
     run(main)
 
 
-def test_a_step_that_a_listener_has_already_is_not_taken_for_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It comes just between the listener's look and its wait."""
-    wait, late = shared_changes.SharedChanges.wait, [True]
-
-    def wait_late(shared: shared_changes.SharedChanges, number: int, waiter: asyncio.Future[None]) -> bool:
-        if late and late.pop():
-            shared._keep(shared_changes._Step(shared.since - 1, pa.record_batch({INDEX: [shared.since]}), shared.since))
-        return wait(shared, number, waiter)
-
-    monkeypatch.setattr(shared_changes.SharedChanges, "wait", wait_late)
-
-    async def main() -> None:
-        async with marble.aio.connect(":memory:") as db:
-            table = await db.create_table("t", SCHEMA, ["id"])
-            async with table.changes() as changes:
-                taken = asyncio.ensure_future(take(changes, 1))
-                await wait_until(lambda: not late, "the listener waits")
-                await table.write(row(1))
-                assert await taken == [1]
-
-    run(main)
-
-
-def test_a_listener_is_collected_while_its_thread_has_the_lock() -> None:
+def test_a_listener_that_is_collected_ends_its_fetch() -> None:
     async def main() -> None:
         async with marble.aio.connect(":memory:") as db:
             held = [await (await db.create_table("t", SCHEMA, ["id"])).changes().__aenter__()]
-            shared = held[0]._stream._shared
-            with shared._lock:
-                held.clear()
-            await wait_until(lambda: shared._over, "the stream has ended")
+            fetch = weakref.ref(held[0]._stream.changes._stream._fetch)
+            held.clear()
+            await wait_until(lambda: fetch() is None, "the end of the fetch")
 
     run(main)
 
@@ -196,13 +158,14 @@ def test_a_slow_listener_gets_what_has_gathered_in_one_batch_for_each_set_of_col
                         await (await db.table("t")).alter(add={"more": pa.int8()})
                     await table.write(row(number))
                     await take(quick, 2 if number == 6 else 1)  # The alteration is a change, too.
-                found = [(await anext(slow))["id"].drop_null().to_pylist() for _ in range(2)]
-                assert found == [[*range(6)], [*range(6, 10)]]
+                found = [(await anext(slow))["id"].drop_null().to_pylist() for _ in range(4)]
+                # The first was fetched ahead, and the third is the alteration.
+                assert found == [[0], [*range(1, 6)], [], [*range(6, 10)]]
 
     run(main)
 
 
-def test_an_old_position_gets_its_snapshot_beside_a_stream_that_is_older(tmp_path: Path) -> None:
+def test_an_old_position_gets_its_snapshot_beside_a_subscriber_that_has_caught_up(tmp_path: Path) -> None:
     async def main() -> None:
         async with marble.aio.open(tmp_path, changes_bytes_max=0) as db:
             table = await db.create_table("t", SCHEMA, ["id"])
@@ -213,7 +176,7 @@ def test_an_old_position_gets_its_snapshot_beside_a_stream_that_is_older(tmp_pat
                 with pytest.raises(UsageError, match="not kept"):
                     table._plain.changes(indexes[0])
                 async with table.changes(indexes[0], snapshot=True) as late:
-                    assert await take(late, 4) == [1, 2, 3, 4]
+                    assert await take(late, 6) == [None, *range(5)]
 
     run(main)
 
@@ -229,7 +192,7 @@ def test_a_first_step_that_is_cancelled_keeps_its_place(connect: Connect, alone:
             first = asyncio.ensure_future(anext(changes))
             asyncio.get_running_loop().call_soon(first.cancel)  # When it has begun to wait.
             await asyncio.wait([first])
-            await wait_until(lambda: all(each.done() for each in changes._stream._beginning), "its place")
+            await wait_until(lambda: changes._stream.changes is not None, "its place")
             for number in 1, 2:
                 await table.write(row(number))
             assert await take(changes, 2) == [1, 2]
@@ -241,26 +204,26 @@ def test_a_first_step_that_is_cancelled_keeps_its_place(connect: Connect, alone:
 
 @pytest.mark.parametrize("who", ["waits", "idle", "behind"])
 def test_the_step_after_an_outage_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, who: str) -> None:
-    away, read = threading.Event(), LocalChanges._read
+    away, read = threading.Event(), ChangeCursor._read
 
-    def step(stream: LocalChanges, first: int, end: int) -> ChangeStep | None:
+    def step(stream: ChangeCursor, first: int, end: int) -> ChangeStep | None:
         if away.is_set():
             raise marble.UnavailableError("away")
         return read(stream, first, end)
 
-    monkeypatch.setattr(LocalChanges, "_read", step)
+    monkeypatch.setattr(ChangeCursor, "_read", step)
 
     async def main() -> None:
         async with marble.aio.open(tmp_path) as db:
             table = await db.create_table("t", SCHEMA, ["id"])
             first, _ = [await table.write(row(number)) for number in range(2)]
+            away.set()
             async with table.changes(first if who == "behind" else None) as changes:
-                shared = changes._stream._shared
-                away.set()
+                fetch = changes._stream.changes._stream._fetch
                 asked = None if who == "idle" else asyncio.ensure_future(anext(changes))
                 await wait_until(lambda: who != "waits" or waits(changes), "one who waits")
                 await table.write(row(2))
-                await wait_until(lambda: shared._over, "the stream has failed")
+                await wait_until(lambda: fetch.done, "the fetch has failed")
                 if asked is not None:
                     with pytest.raises(marble.UnavailableError, match="away"):
                         await asked

@@ -1,9 +1,8 @@
-"""Many partitions are followed by few threads, and none of them holds up the others."""
+"""Many partitions are followed without a thread each, and none of them holds up the others."""
 
 from __future__ import annotations
 
 import contextlib
-import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -15,8 +14,6 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
-from marble.client.changes import RemoteChanges
-from marble.database.followed_streams import SHARED_THREADS, FollowedStreams
 from marble.model.changes import OPERATION, WRITE
 
 PARTITIONS = 24
@@ -56,8 +53,7 @@ def written(changes: marble.Changes) -> tuple[list[int], int]:
 
 
 @pytest.mark.slow
-def test_those_that_are_behind_share_threads(table: marble.Table) -> None:
-    table.delete_range(between=(0, 5))  # A call does not tell this.
+def test_those_that_are_behind_need_no_thread(table: marble.Table) -> None:
     table.write(rows(0, ROWS))
     begin = dict.fromkeys(range(PARTITIONS), 0)
     for asked in (
@@ -70,13 +66,12 @@ def test_those_that_are_behind_share_threads(table: marble.Table) -> None:
         with table.changes(**asked) as changes:
             keys, threads = written(changes)
         assert keys == [*range(ROWS)], asked
-        assert threads < PARTITIONS // 2, asked
+        assert threads == 0, asked
         eventually(lambda: not followers(), "the end of the threads")
 
 
 @pytest.mark.slow(sample=1)
-def test_those_that_wait_for_news_take_no_shared_thread(table: marble.Table) -> None:
-    """They would keep it, and the others waiting."""
+def test_those_that_wait_for_news_need_none_either(table: marble.Table) -> None:
     with table.changes(until=dict.fromkeys(range(PARTITIONS), 10**6)) as changes, ThreadPoolExecutor(1) as taker:
         try:
             taken = taker.submit(written, changes)
@@ -86,42 +81,6 @@ def test_those_that_wait_for_news_take_no_shared_thread(table: marble.Table) -> 
             eventually(lambda: not followers(), "that all wait again")
         finally:
             changes.close()
-
-
-class Hanging:
-    """A stream that is behind until its node is known to be `silent`, and gives its end when all have been asked for theirs."""
-
-    deadline = math.inf
-
-    def __init__(self, silent: threading.Event, asked: threading.Barrier | None) -> None:
-        self._silent, self._asked = silent, asked
-
-    @property
-    def is_behind(self) -> bool:
-        return not self._silent.is_set()
-
-    def rest(self, wake: object) -> bool:
-        return False
-
-    def __next__(self) -> None:
-        self._silent.wait(WAIT_S)
-        if self._asked is not None:
-            self._asked.wait(WAIT_S)
-        raise StopIteration
-
-    def close(self) -> None:
-        pass
-
-
-def test_those_of_a_silent_node_wait_for_it_at_the_same_time() -> None:
-    silent, asked = threading.Event(), threading.Barrier(PARTITIONS - SHARED_THREADS)
-    with contextlib.closing(FollowedStreams(None)) as streams:
-        for number in range(PARTITIONS):
-            streams.follow(number, Hanging(silent, None if number < SHARED_THREADS else asked))
-        silent.set()
-        for _ in range(PARTITIONS):
-            streams.wait()
-            assert streams.take().step is None
 
 
 @pytest.mark.slow
@@ -144,10 +103,8 @@ def keys_of(changes: marble.Changes, count: int) -> list[int]:
 
 @pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("event", ["transaction", "lost node"])
-def test_followers_whose_calls_end_share_streams(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, event: str
-) -> None:
-    cluster, begin, begun = make_cluster(3), RemoteChanges._begin, set()
+def test_many_subscribers_miss_nothing(make_cluster: Callable[..., Cluster], event: str) -> None:
+    cluster = make_cluster(3)
     with (
         marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db,
         ThreadPoolExecutor(30) as takers,
@@ -156,14 +113,11 @@ def test_followers_whose_calls_end_share_streams(
         table = db.create_table("orders", SCHEMA, ["id"], partitions=3)
         table.write(rows(100, 150))
         taken = [takers.submit(keys_of, open_.enter_context(table.changes()), 100) for _ in range(30)]
-        monkeypatch.setattr(RemoteChanges, "_begin", lambda stream, *args: begun.add(stream) or begin(stream, *args))
         if event == "lost node":
             cluster.stop_node(table._backend.part(table.info, 0).backend.status()["leader_id"])
         table.write(rows(0, 50), if_absent=event == "transaction")
-        eventually(lambda: begun and not followers(), "that all rest again")
         table.write(rows(50, 100))
         assert [each.result(WAIT_S) for each in taken] == [[*range(100)]] * 30
-        assert len(begun) < 15
 
 
 @pytest.mark.slow
@@ -180,7 +134,6 @@ def test_the_step_after_an_outage_goes_on(make_cluster: Callable[..., Cluster]) 
             cluster.stop_node(1)
             with pytest.raises(marble.UnavailableError):
                 next(asks)
-            eventually(lambda: not followers(), "that all have given up")
             cluster.start_node(1)
             table.write(rows(20, 40))
             assert keys_of(asks, 20) == keys_of(idle, 20) == [*range(20, 40)]
