@@ -96,7 +96,6 @@ class TableWriter:
         """
     def add_previous(self, table: PlainTable, places: Sequence[int], defaults: pa.RecordBatch) -> None:
         """Describe a previous schema version; see `marble.model.alteration.mapping`."""
-    def set_locked(self, keys: Iterable[bytes], ranges: Iterable[tuple[bytes, bytes | None]], locked: bool) -> None: ...
     def set_memtable(
         self, memtable: Memtable, indexes: Iterable[tuple[Memtable, Sequence[int]]], index_room: int
     ) -> None:
@@ -104,13 +103,39 @@ class TableWriter:
     def set_layers(self, frozen: Iterable[Snapshot], runs: Iterable[Iterable[Any]]) -> None:
         """The frozen memtables, and the sorted runs of `marble.lsm.files.TableFile`, both newest first."""
 
-def keys_of_parts(
-    kind: int, table: int, payload: pa.Buffer, find: Callable[[int], PlainTable]
-) -> list[tuple[int, list[bytes], list[tuple[bytes, bytes | None]]]]:
+_PartKeys = tuple[int, list[bytes], list[tuple[bytes, bytes | None]]]
+
+def keys_of_parts(kind: int, table: int, payload: pa.Buffer, find: Callable[[int], PlainTable]) -> list[_PartKeys]:
     """The table, encoded keys and key ranges of each part of a data entry. Raises UsageError if it is malformed."""
 
 def merge_rows(table: PlainTable, stored: pa.RecordBatch, written: pa.RecordBatch) -> pa.RecordBatch | Refusal:
     """See `marble.lsm.merge.merge`."""
+
+# apply/two_phase.pxi
+
+@final
+class PreparedTransaction:
+    """A distributed transaction that is prepared in this group. Immutable."""
+
+    @property
+    def transaction(self) -> int: ...
+    @property
+    def index(self) -> int:
+        """Of the entry that prepared it, or of the snapshot that it was restored from."""
+    def describe(self) -> tuple[int, int, pa.Buffer, list[_PartKeys]]:
+        """Its coordinator, when it was prepared, the payload of that entry, and what each part locks, by original table id."""
+
+@final
+class TwoPhaseState:
+    """The prepared transactions and the decisions of one group, which may be ahead of the published state."""
+
+    def decisions(self) -> list[tuple[int, int, tuple[int, ...]]]:
+        """Each transaction, with the fields of a `marble.lsm.joint_changes.Decision`. Any thread."""
+    def ended(self) -> list[tuple[int, int]]:
+        """The latest transactions that were prepared here, each with the time of its commit decision, or 0. Any thread."""
+    def restore_decision(self, transaction: int, time_us: int, groups: Sequence[int]) -> None: ...
+    def locks(self, origin: int, key: bytes | None = None) -> bool:
+        """Whether this key, or any, of the table with this original id is locked. For the applying thread."""
 
 # apply/publication.pxi
 
@@ -122,10 +147,13 @@ class Publication:
     def applied_index(self) -> int: ...
     def position(self) -> tuple[int, int]:
         """The applied index, and the log's time there."""
-    def since(self, known: int) -> tuple[int, int, int, list[tuple[int, list[Snapshot]]]]:
+    def since(
+        self, known: int
+    ) -> tuple[int, int, int, list[tuple[int, list[Snapshot]]], list[PreparedTransaction] | None]:
         """The applied index, the time, the number of sessions, and the tables that have changed after index `known`.
 
         Each table has its id, and snapshots of its memtable and then of each secondary index.
+        The last item is all prepared transactions, or None if they have not changed.
         """
     def forget(self) -> None:
         """Release the snapshots, which Python has wrapped. For the applying thread."""
@@ -189,6 +217,8 @@ class TableApplier(Applier):
     @property
     def publication(self) -> Publication: ...
     @property
+    def two_phase(self) -> TwoPhaseState: ...
+    @property
     def time_us(self) -> int:
         """The highest timestamp of the entries so far, published or not."""
     @property
@@ -207,17 +237,17 @@ class TableApplier(Applier):
         `execute_other` gets kind, index, session, table and payload of each entry that is no data entry.
         Raises CorruptionError if a file is corrupt; the entry that needed it has had no effect then.
         """
-    def prepare(self, payload: pa.Buffer, index: int, host: _Host) -> None:
-        """Raise the error that the conditions and operations of a JOINT would be refused with. Changes nothing."""
-    def commit_step(self, payload: pa.Buffer, index: int, host: _Host, *, prepared: bool) -> int:
-        """Execute a JOINT, without its conditions if it was `prepared`. Returns the affected rows, or raises its refusal."""
+    def restore_prepared(self, payload: pa.Buffer, index: int, time_us: int, host: _Host) -> None:
+        """Lock the keys of a transaction that a JOINT with this payload prepared at `time_us`, at or before `index`."""
+    def execute_operations(self, payload: pa.Buffer, index: int, host: _Host) -> None:
+        """Execute the operations of a JOINT, ignoring its step, its conditions and all locks. Raises its refusal."""
     def purge(self, table: int, lower: bytes, index: int, host: _Host) -> None:
         """Delete the keys from `lower` on, which have moved to another partition."""
     def publish(self, index: int) -> None: ...
     def reach(self, level: int, index: int) -> None:
         """Raise the feature level, because of the entry at `index`."""
     def reset(self, sessions: SessionTable, time_us: int) -> None:
-        """Remove all tables, and continue with these sessions."""
+        """Remove all tables and distributed transactions, and continue with these sessions."""
     def add_table(self, table: int, writer: TableWriter) -> None:
         """Register a table under its current id, or under that of a previous schema version that `writer` knows."""
     def remove_table(self, writer: TableWriter) -> None: ...

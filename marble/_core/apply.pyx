@@ -5,6 +5,7 @@ from cpython.pystate cimport PyThreadState
 from cython.operator cimport dereference, predecrement
 from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint32_t, uint64_t
 from libcpp cimport bool as cbool
+from libcpp.algorithm cimport count
 from libcpp.atomic cimport atomic
 from libcpp.deque cimport deque
 from libcpp.list cimport list as linked_list
@@ -29,13 +30,15 @@ from marble._core.rows cimport CPlainTable, PlainTable
 
 from collections import namedtuple
 from marble.errors import ConditionError, CorruptionError, InvariantError, SessionExpiredError, UnavailableError, UsageError
+from marble.model import features
+from marble.model import joint_changes as protocol
 from marble.model import sessions as limits
-from marble.model.features import LEVEL_OF
 from marble.model.machine import Result
 
 import_pyarrow()
 
 include "apply/sessions.pxi"
 include "apply/tables.pxi"
+include "apply/two_phase.pxi"
 include "apply/publication.pxi"
 include "apply/applier.pxi"

@@ -716,10 +716,7 @@ def encode_step_row(
     """The payload of a row of `marble.lsm.payload.STEP_SCHEMA`."""
 
 def read_step(payload: pa.Buffer) -> tuple[int, int, int, list[int], list[int], int] | None:
-    """Those values, of the payload of a JOINT. None: others are to look at it."""
-
-def have_same_operations(one: pa.Buffer, other: pa.Buffer) -> bool:
-    """Of the payloads of two JOINTs. False: others are to look at them."""
+    """Those values, of the payload of a JOINT; None if it is malformed."""
 
 def tables_of_parts(kind: int, payload: pa.Buffer, find: Callable[[int], PlainTable | None]) -> set[int] | None:
     """The tables of a transaction whose parts are right for them. None: others are to look at it."""

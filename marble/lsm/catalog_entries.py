@@ -1,4 +1,4 @@
-"""Applies the entries that change no rows by themselves: catalog changes, sessions, leases, commands and two-phase commit steps."""
+"""Applies the entries that are no data entries: catalog changes, sessions, leases and commands."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ import pyarrow as pa
 
 from marble.errors import ConditionError, InvariantError, MovedError, UnavailableError, UsageError, check
 from marble.lsm import payload
-from marble.lsm.held_keys import check_whole_free
-from marble.lsm.joint_changes import JointChanges
+from marble.lsm.held_keys import held
 from marble.lsm.lease_lines import LeaseLines
 from marble.lsm.tree import Tree
 from marble.lsm.working_state import WorkingState
 from marble.model.alteration import Alteration, altered, carried
 from marble.model.features import LATEST_LEVEL, FeatureLevel
 from marble.model.key_ranges import CLOSED, KeyRanges, moved
-from marble.model.leases import LeaseAction
+from marble.model.leases import LEASES, LeaseAction
 from marble.model.machine import Result
 from marble.model.partitioning import Partitioning
 from marble.model.refusals import TABLE_DROPPED
+from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.model.together import partitioning_beside
 from marble.model.whole_numbers import ALTERED_BY_OTHERS, FloatPromise
@@ -51,7 +51,6 @@ class CatalogEntries:
     def __init__(
         self, working: WorkingState, lease_lines: LeaseLines, on_command: Callable[[int, bytes], None] | None
     ) -> None:
-        self.joint = JointChanges(working)
         self.begins_closed = False
         self.files_changed = False
         self._working = working
@@ -82,7 +81,6 @@ class CatalogEntries:
             EntryKind.ALTER_JOINTLY: self._alter_jointly,
             EntryKind.COMMAND: self._command,
             EntryKind.LEASE: self._lease,
-            EntryKind.JOINT: lambda index, table, data: self.joint.take(index, self._applier.time_us, data),
         }
 
     def execute(self, kind: int, index: int, session: int, table: int, data: pa.Buffer) -> Result:
@@ -103,6 +101,10 @@ class CatalogEntries:
             return Result(applier(index, table, data))
         except (UsageError, ConditionError, MovedError, UnavailableError) as error:
             return Result(error_code=error.code, message=str(error))
+
+    def _check_unlocked(self, info: TableInfo) -> None:
+        if self._working.is_locked(info):
+            raise held(info.name)
 
     def _create_table(self, index: int, table: int, data: pa.Buffer) -> int:
         if table:
@@ -162,7 +164,7 @@ class CatalogEntries:
         span, tree = payload.decode_span(data), self._working.tree(table)
         if tree.info.span is not None and span.step <= tree.info.span.step:
             return 0
-        check_whole_free(tree.info)
+        self._check_unlocked(tree.info)
         if tree.info.span is not None and tree.info.span.closed and not span.closed:
             self._working.outcomes.opened = {**self._working.outcomes.opened, tree.info.origin: index}
         if span.upper is not None:
@@ -197,7 +199,7 @@ class CatalogEntries:
         name = payload.decode_drop_table(data)
         if table and self._working.catalog.get(name).id != table:
             raise UsageError(f"the table {name!r} {TABLE_DROPPED}, and another one has its name")
-        check_whole_free(self._working.catalog.get(name))
+        self._check_unlocked(self._working.catalog.get(name))
         catalog, info = self._working.catalog.drop(name)
         self._working.outcomes.drop(index, info)  # First: who follows it looks there when the catalog lacks it.
         self._working.catalog = catalog
@@ -228,21 +230,21 @@ class CatalogEntries:
     def _promise(self, index: int, table: int, number: int, change: Alteration) -> int:
         """Find that all integers fit into these columns of floats, and take no others from now on; or let go of that."""
         tree = self._working.tree(table)
-        info, held = tree.info, tree.info.promised
+        info, kept = tree.info, tree.info.promised
         if not change.widen:
-            if held is None or held.number != number:
+            if kept is None or kept.number != number:
                 return 0
             promised = None
         else:
-            if held is not None and held.number == number and held.columns.equals(change.widen):
+            if kept is not None and kept.number == number and kept.columns.equals(change.widen):
                 return 0
             if (
                 info.id != table
                 or number < self._working.catalog.next_id
-                or (held is not None and held.number >= number)
+                or (kept is not None and kept.number >= number)
             ):
                 raise UsageError(f"table {info.name!r} {ALTERED_BY_OTHERS}: try again")
-            check_whole_free(info)
+            self._check_unlocked(info)
             altered(info, change, number, index, floats=True)
             tree.view(index, self._applier.time_us).check_floats(change.widen)
             promised = FloatPromise(number, change.widen)
@@ -258,7 +260,7 @@ class CatalogEntries:
         floats: bool = False,
         agreed: bool = False,
     ) -> int:
-        check_whole_free(self._working.catalog.get(table))
+        self._check_unlocked(self._working.catalog.get(table))
         catalog, info, before = self._working.catalog.alter(table, change, index, id_, floats=floats, agreed=agreed)
         if floats:
             self._working.trees[before.id].view(index, self._applier.time_us).check_floats(change.widen)
@@ -285,7 +287,7 @@ class CatalogEntries:
     def _lease(self, index: int, table: int, data: pa.Buffer) -> int:
         request = payload.decode_lease(data)
         self._lease_lines.note(request.name)
-        if request.action is LeaseAction.TAKE and self.joint.holds_lease(request.name):
+        if request.action is LeaseAction.TAKE and self._working.is_locked(LEASES, request.name.encode()):
             known = self._working.leases.get(request.name)
             if known is None or known.holder != request.holder:
                 return -LEASE_HELD_US

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Any, Final
 
 import pyarrow as pa
 
@@ -43,18 +43,18 @@ def keys_of_entry(kind: int, table: int, data: pa.Buffer, catalog: Catalog, chec
     def described(id_: int) -> PlainTable:
         return checked(id_) or checked_table(LEASES if id_ == LEASES.id else catalog.get(id_).as_of(id_))
 
+    parts = keys_of_parts(kind, table, data, described)
+    return keys_by_table((id_ if id_ == LEASES.id else catalog.get(id_).origin, *rest) for id_, *rest in parts)
+
+
+def keys_by_table(parts: Iterable[tuple[Any, ...]]) -> dict[int, Keys]:
+    """Unite the keys and ranges of `parts`, each of which has a table id, keys and ranges."""
     found: dict[int, tuple[list[bytes], list[tuple[bytes, bytes | None]]]] = {}
-    for id_, keys, ranges in keys_of_parts(kind, table, data, described):
-        all_keys, all_ranges = found.setdefault(id_ if id_ == LEASES.id else catalog.get(id_).origin, ([], []))
+    for table, keys, ranges in parts:
+        all_keys, all_ranges = found.setdefault(table, ([], []))
         all_keys += keys
         all_ranges += ranges
     return {origin: Keys(frozenset(keys), tuple(ranges)) for origin, (keys, ranges) in found.items()}
-
-
-def check_whole_free(info: TableInfo) -> None:
-    """Raise UnavailableError if a transaction holds anything of `info`."""
-    if info.held:
-        raise held(info.name)
 
 
 HELD: Final = "a transaction over several partitions that concerns these rows has not ended: retry"

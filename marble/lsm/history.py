@@ -13,6 +13,7 @@ from marble.errors import UsageError
 from marble.lsm.catalog import Catalog
 from marble.lsm.tree import TableData
 from marble.lsm.view import TableView
+from marble.model.joint_changes import HeldPart
 
 
 @dataclass(slots=True)
@@ -27,6 +28,10 @@ class PublishedState:
     session_count: int = 0
     catalog: Catalog = field(default_factory=Catalog)
     tables: Mapping[int, Snapshot | TableData] = field(default_factory=dict)
+    held: Mapping[int, HeldPart] = field(default_factory=dict)
+    """The prepared transactions. The same object until they change."""
+    unlocked: Catalog | None = None
+    """``catalog`` before their locks were added to its tables."""
     views: dict[int, TableView] = field(default_factory=dict, init=False, compare=False, repr=False)
     """What readers have asked for, by table; it goes with the state. Two threads may make two, which are alike."""
 

@@ -26,7 +26,7 @@ from marble.lsm.catalog_entries import CatalogEntries
 from marble.lsm.damage import Damage
 from marble.lsm.files import TableFiles
 from marble.lsm.history import PublishedState, StateHistory
-from marble.lsm.joint_changes import with_parts
+from marble.lsm.joint_changes import JointChanges, held_parts, with_locks, with_parts
 from marble.lsm.lease_lines import LeaseLines
 from marble.lsm.levels import Levels
 from marble.lsm.moments import Moment
@@ -108,7 +108,7 @@ class TableMachine:
         self._entries = CatalogEntries(working, self.lease_lines, on_command)
         self.outcomes = working.outcomes
         """What change feeds need to know about applied entries, as of the last `notify`."""
-        self.joint = self._entries.joint
+        self.joint = JointChanges(working, self._present)
         """The distributed transactions that this group takes part in."""
         self.moments = working.moments
         self._encoded: dict[int, EncodedTable] = {}
@@ -397,25 +397,28 @@ class TableMachine:
         with self._lock:
             state = self._history.present
             if state.applied_index != self._publication.applied_index:
-                self._history.publish(state := self._wrap(state, state.catalog, {}))
+                self._history.publish(state := self._wrap(state, state.unlocked or state.catalog, {}))
         return state
 
     def _wrap(self, before: PublishedState, catalog: Catalog, replaced: Mapping[int, Tree | None]) -> PublishedState:
         """The applier's published state, which follows `before`. Python has `replaced` or removed some tables. Under the lock."""
-        index, time_us, session_count, changed = self._publication.since(before.applied_index)
-        if not changed and not replaced:
-            return PublishedState(index, time_us, session_count, catalog, before.tables)
-        tables = {**before.tables}
-        for id_, snapshots in changed:
-            if id_ not in replaced:
-                shown = tables[id_]
-                tables[id_] = shown.with_memtables(snapshots) if isinstance(shown, TableData) else snapshots[0]
-        for id_, tree in replaced.items():
-            if tree is None:
-                tables.pop(id_, None)
-            else:
-                tables[id_] = tree.data()
-        return PublishedState(index, time_us, session_count, catalog, tables)
+        index, time_us, session_count, changed, prepared = self._publication.since(before.applied_index)
+        tables = before.tables
+        if changed or replaced:
+            tables = {**tables}
+            for id_, snapshots in changed:
+                if id_ not in replaced:
+                    shown = tables[id_]
+                    tables[id_] = shown.with_memtables(snapshots) if isinstance(shown, TableData) else snapshots[0]
+            for id_, tree in replaced.items():
+                if tree is None:
+                    tables.pop(id_, None)
+                else:
+                    tables[id_] = tree.data()
+        if prepared is None and catalog is before.unlocked:
+            return PublishedState(index, time_us, session_count, before.catalog, tables, before.held, catalog)
+        held = before.held if prepared is None else held_parts(prepared, before)
+        return PublishedState(index, time_us, session_count, with_locks(catalog, held), tables, held, catalog)
 
     def _publish(self, applied_index: int) -> None:
         working = self._working
@@ -442,8 +445,7 @@ class TableMachine:
         self._applier.publish(index)
         self._publication.forget()
         self._account()
-        tables = {id_: tree.data() for id_, tree in working.trees.items()}
-        return PublishedState(index, self._applier.time_us, len(working.sessions), working.catalog, tables)
+        return self._wrap(PublishedState(), working.catalog, working.trees)
 
     def jump(self, index: int, ids: int = 0) -> None:
         """Go on behind entry `index`, as if all up to there had done nothing: whoever knows something of an older one asks anew.
@@ -528,7 +530,7 @@ class TableMachine:
         self._working.reset(found.catalog, found.trees, found.sessions, found.leases, found.time_us)
         applier.feature_level, applier.dated_from = found.level
         self._encoded = {}
-        self.joint.restore(found.joint)
+        self.joint.restore(found.joint, index)
         files = self._store.files if self._store is not None and self.outcomes.durable else None
         with self._working.notes_lock:
             with self._lock:
@@ -570,7 +572,7 @@ class TableMachine:
         built, applier = beside._working, beside._applier
         self._working.reset(built.catalog, built.trees, built.sessions, built.leases, applier.time_us)
         self._applier.feature_level, self._applier.dated_from = applier.feature_level, applier.dated_from
-        self.joint.adopt(beside.joint)
+        self.joint.restore(beside.joint.rows(), self.applied_index)
         with self._lock:
             self._history.publish(self._publish_anew(self.applied_index))
 

@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 
-from marble._core.lsm import encode_parts, encode_step_row, have_same_operations, read_step
+from marble._core.lsm import encode_parts, encode_step_row, read_step
 from marble._core.raft import decode_payload, encode_payload
 from marble._core.rows import KeyCodec, batch_of_columns, fault_of, first_row
 from marble.errors import ProtocolError, UsageError
@@ -682,7 +682,11 @@ def decode_conditional(
 def decode_step(payload: pa.Buffer) -> JointStep:
     """Which step a JOINT is."""
     what = "a step of a transaction"
-    kind, transaction, group, times, numbers, sender = read_step(payload) or _decode_step_row(payload, what)
+    row = read_step(payload)
+    if row is None:
+        _decode_step_row(payload, what)  # It says what is wrong.
+        raise UsageError(f"{what}: it is malformed")
+    kind, transaction, group, times, numbers, sender = row
     if kind == StepKind.DECIDE and (len(times) != 2 or max(numbers, default=0) >= 2**32):
         raise UsageError(f"{what}: to decide takes two times, and the numbers of groups")
     if kind == StepKind.MAKE and len(times) != 1:
@@ -698,12 +702,6 @@ def _decode_step_row(payload: pa.Buffer, what: str) -> Iterable[Any]:
     if kind != EntryKind.STEP:
         raise UsageError(f"{what}: it does not say which")
     return _decode_row(data, STEP_SCHEMA, what).values()
-
-
-def same_operations(one: pa.Buffer, other: pa.Buffer) -> bool:
-    """Whether two JOINTs have them."""
-    kind = EntryKind.JOINT
-    return have_same_operations(one, other) or decode_together(kind, one)[1] == decode_together(kind, other)[1]
 
 
 def operations_done(kind: int, payload: pa.Buffer) -> list[Operation]:

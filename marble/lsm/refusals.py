@@ -13,11 +13,12 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble._core.apply import Refusal
-from marble.errors import MarbleError, UsageError
+from marble.errors import LimitError, MarbleError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.held_keys import held
 from marble.model.conditions import ConditionKind, failed, text_of
 from marble.model.decimals import decimal_of
+from marble.model.joint_changes import StepKind
 from marble.model.key_ranges import moved
 from marble.model.leases import LEASES, HeldLease
 from marble.model.schema import TableInfo
@@ -25,7 +26,7 @@ from marble.types import EntryKind
 
 
 class Part(NamedTuple):
-    """The condition or operation that was refused. If the entry as a whole is malformed, ``kind`` and ``payload`` are the entry's."""
+    """The condition or operation that was refused. If the entry is refused as a whole, ``kind`` and ``payload`` are the entry's."""
 
     kind: int
     table: int
@@ -98,8 +99,7 @@ def explain(
     """
     try:
         if part.kind in payload.TOGETHER:
-            payload.decode_together(part.kind, part.payload)
-            return UsageError("a transaction is malformed")
+            return _entry_error(refusal, part)
         if refusal.code == "lease_lost":
             return _lease_lost(position or 0, refusal.text, lease(refusal.text))
         info = LEASES if part.is_condition and part.table == LEASES.id else table(part.table)
@@ -108,6 +108,27 @@ def explain(
         # A copy, since the traceback would keep the payload.
         numbered = position is not None and not part.is_condition
         return UsageError(f"operation {position} of the transaction: {error}" if numbered else str(error))
+
+
+def _entry_error(refusal: Refusal, entry: Part) -> MarbleError:
+    """For a transaction that is refused as a whole. May raise the error if it is a UsageError."""
+    match refusal.code:
+        case "too_many_prepared":
+            message = f"{refusal.number} transactions over several partitions are under way here: retry"
+            return LimitError.of("joint_transactions", message)
+        case "clock_behind":
+            return UnavailableError(f"the clocks of two partitions differ by {refusal.number} us: retry")
+        case "not_prepared":
+            return UsageError("this part of a transaction has been made, or was given up")
+        case "no_entry_step":
+            return UsageError(f"a group takes no step {StepKind(refusal.number).name}")
+        case "malformed_step":
+            payload.decode_step(entry.payload)
+        case _:
+            payload.decode_together(entry.kind, entry.payload)
+    if refusal.code == "other_operations":
+        return UsageError("a transaction has held something else than it is to make")
+    return UsageError("a transaction is malformed")
 
 
 def _error(refusal: Refusal, part: Part, position: int, info: TableInfo) -> MarbleError:

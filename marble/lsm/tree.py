@@ -241,7 +241,6 @@ class Tree:
 
     def __init__(self, info: TableInfo, stored: bool, levels: Levels | None = None) -> None:
         self.writer = TableWriter()
-        self.info = info.holding(())
         self._define(info)
         self._emptied: frozenset[str] = frozenset()
         """Files whose rows an entry has deleted that is not published yet: see rule 4."""
@@ -267,8 +266,7 @@ class Tree:
         return self.writer.memory_bytes
 
     def _define(self, info: TableInfo) -> None:
-        self.set_locks(info)
-        self.checked = checked_table(info)
+        self.info, self.checked = info, checked_table(info)
         schema, span = info.schema, info.span
         limits = [
             (schema.get_field_index(floats.name), most)
@@ -284,15 +282,6 @@ class Tree:
             integer_limits=limits,
             before_limits=before_limits if info.options.keep_before else None,
         )
-
-    def set_locks(self, info: TableInfo) -> None:
-        """Become `info`, which differs at most in what distributed transactions have locked."""
-        before, after = ({part.transaction: part for part in each.held} for each in (self.info, info))
-        for parts, others, locked in ((before, after, False), (after, before, True)):
-            for transaction in parts.keys() - others.keys():
-                keys = parts[transaction].keys[info.origin]
-                self.writer.set_locked(keys.single, keys.ranges, locked)
-        self.info = info
 
     def accept(self, previous: TableInfo) -> None:
         """Let the applier convert entries that were proposed for this `previous` schema version."""

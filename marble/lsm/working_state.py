@@ -16,7 +16,6 @@ from marble.lsm.outcomes import Outcomes
 from marble.lsm.refusals import Part, explain
 from marble.lsm.sessions import Sessions
 from marble.lsm.tree import Tree
-from marble.model.joint_changes import HeldPart
 from marble.model.leases import LEASES, HeldLease, Leases
 from marble.model.schema import TableInfo, check_whole
 
@@ -32,6 +31,8 @@ class WorkingState:
     ----------
     lock
         Held to publish, and to change ``trees`` or what lies below a memtable.
+    catalog
+        Its tables have no ``held``: locks are added when a state is published.
     touched
         The ids of the tables that Python has changed since the last publication. The applier tracks its own changes.
     """
@@ -97,11 +98,9 @@ class WorkingState:
             self.trees[info.id].reshaped(info)
         self.touched.add(info.id)
 
-    def set_locks(self, id_: int, parts: tuple[HeldPart, ...]) -> None:
-        """Lock the keys that these prepared transactions need in a table, and no others."""
-        tree = self.tree(id_)
-        tree.set_locks(tree.info.holding(parts))
-        self.catalog = self.catalog.revised(tree.info)
+    def is_locked(self, table: TableInfo, key: bytes | None = None) -> bool:
+        """Whether a prepared transaction has locked this encoded key of `table`, or any."""
+        return self.applier.two_phase.locks(table.origin, key)
 
     def copy_lease(self, name: str) -> None:
         """Let the applier know that a lease may have changed."""

@@ -133,15 +133,19 @@ def step(rng: random.Random, index: int) -> pa.Buffer:
         index // 100 + rng.randrange(2),
     )
     if kind is StepKind.DROP:
-        return payload.encode_step(JointStep(kind, number))
+        other = rng.choice([kind, kind, kind, StepKind.ASK, StepKind.FORGET, StepKind.TELL])
+        return payload.encode_step(JointStep(other, number, numbers=(number,)))
     same = random.Random(number)  # Who makes it says again what was held.
     parts: list[Any] = [addition(same) if same.random() < 0.5 else operation(same) for _ in range(same.choice([1, 3]))]
     if same.random() < 0.03:
         parts.append(payload.Operation(EntryKind.DELETE_RANGE, 1, payload.encode_range(b"", None)))
     if kind is not StepKind.MAKE and same.random() < 0.3:
         parts.insert(0, condition(same, 0))
-    times = {StepKind.MAKE: (1,), StepKind.DECIDE: (1, 1)}.get(kind, ())
-    return payload.encode_step(JointStep(kind, number, 7, times, (7,) if kind is StepKind.DECIDE else ()), parts)
+    if rng.random() < 0.05:
+        parts.append(operation(rng))
+    time_us = rng.choice([*[1] * 9, 2**64 - 1])
+    times = {StepKind.MAKE: (time_us,), StepKind.DECIDE: (1, time_us)}.get(kind, ())
+    return payload.encode_step(JointStep(kind, number, 7, times, rng.choice([(7,), (7,), (), (2**32,)])), parts)
 
 
 def proposal(rng: random.Random, index: int) -> Proposal:

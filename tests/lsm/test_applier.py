@@ -26,6 +26,7 @@ from marble.lsm.machine import TableMachine
 from marble.lsm.view import reader_of
 from marble.model import sessions
 from marble.model.conditions import ConditionKind
+from marble.model.joint_changes import JointStep, StepKind
 from marble.model.leases import TTL_US_MIN
 from marble.model.machine import Result
 from marble.model.table_options import TableOptions
@@ -63,6 +64,12 @@ def rows_of(machine: TableMachine) -> list[object]:
     return found
 
 
+def locks_of(machine: TableMachine) -> object:
+    return {
+        number: (part.decides, part.time_us, part.keys) for number, part in machine.joint.held.items()
+    }, machine.joint.decided
+
+
 def notes_of(machine: TableMachine) -> dict[str, Any]:
     """The replicated state besides rows, and what change feeds are told."""
     machine.notify()
@@ -83,8 +90,6 @@ def notes_of(machine: TableMachine) -> dict[str, Any]:
         "sums": kept(known.sums),
         "before": kept(before),
         "sessions": [batch.to_pylist() for batch in machine._working.sessions.state()],
-        "locks": {number: part.keys for number, part in machine.joint.held.items()},
-        "decided": machine.joint.decided,
     }
 
 
@@ -104,7 +109,9 @@ def play(seed: int, kind: str, stored: bool, entries_max: int) -> Counter[str | 
         ]
         entries = pa.concat_batches(parts)
         results = rng.choice([apply_natively, TableMachine.apply])(machine, entries)
-        assert results == oracle.apply(entries), f"from entry {index} on"
+        for at, (result, expected) in enumerate(zip(results, oracle.apply(entries), strict=True), index):
+            assert result == expected, f"entry {at}: {result} is not {expected}"
+        assert locks_of(machine) == locks_of(oracle), f"from entry {index} on"
         codes.update(result.error_code for result in results)
         if rng.random() < 0.5:
             assert rows_of(machine) == rows_of(oracle), f"from entry {index} on"
@@ -203,6 +210,22 @@ def test_without_the_gil_it_does_not_pass_an_awaited_timestamp() -> None:
     machine.apply(later)
     assert machine.read_moment(1, moment).row_count == 1
     assert machine.applier.apply_without_gil(build_entries(0, 5, 1, [write(1, range(1))], 12)) == [Result(1)]
+
+
+def test_without_the_gil_it_prepares_and_commits() -> None:
+    machine, operations = with_table(), [payload.Operation(EntryKind.WRITE, 1, write(1, range(3)).payload)]
+
+    def step(index: int, asked: JointStep) -> pa.RecordBatch:
+        return build_entries(0, index, 1, [Proposal(EntryKind.JOINT, 0, payload.encode_step(asked, operations))], 9)
+
+    machine.apply(step(3, JointStep(StepKind.DROP, 5)))  # The first raises the feature level.
+    assert machine.applier.apply_without_gil(step(4, JointStep(StepKind.HOLD, 5, 7))) == [Result(9)]
+    prepared = machine.read(1)
+    assert (prepared.row_count, [part.transaction for part in prepared.info.held]) == (0, [5])
+    assert machine.applier.apply_without_gil(build_entries(0, 5, 1, [write(1, range(1))], 9)) == []
+    assert machine.applier.apply_without_gil(step(5, JointStep(StepKind.MAKE, 5, times=(9,)))) == [Result(3)]
+    assert (machine.read(1).row_count, machine.table(1).held, machine.joint.held) == (3, (), {})
+    assert machine.joint.made_by(9, prepared.info.held) == [*prepared.info.held]
 
 
 def test_readers_see_whole_entries_while_another_thread_applies_and_flushes() -> None:

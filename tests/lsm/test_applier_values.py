@@ -227,6 +227,16 @@ def test_what_is_no_transaction_fails_no_condition() -> None:
     assert accepted(schema, TableOptions(), [turn]) == 0
 
 
+def test_an_addition_sees_an_expired_row_that_its_transaction_wrote() -> None:
+    schema = schema_of(pa.int64())
+    addend = payload.encode_rows(pa.record_batch({"id": [1], "value": [100]}))
+    addition = payload.Operation(EntryKind.ADD, 1, addend, ("value",))
+    written = payload.Operation(EntryKind.WRITE, 1, write(schema, [1], [0]).payload)
+    entries = [[written], [addition], [written, addition]]
+    turn = [(Proposal(EntryKind.ADJUSTMENT, 0, payload.encode_conditional([], each)), 50) for each in entries]
+    assert accepted(schema, TableOptions(ttl_column="value", ttl_us=10), [turn]) == 2
+
+
 def test_floats_of_one_write_are_rounded_once() -> None:
     schema = schema_of(pa.float32())
     turn = [(write(schema, [1, 1, 1, 2, 2, 2], [2.0**24, 1, 1, 3e38, 3e38, -3e38]), 1)]

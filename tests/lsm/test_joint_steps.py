@@ -14,7 +14,7 @@ from lsm.random_entries import OPTIONS, SCHEMA, proposal, step
 from reference.applier.parts import keys_of
 from reference.entry_batch import aligned_payload
 
-from marble._core.lsm import encode_step_row, have_same_operations, read_step, tables_of_parts
+from marble._core.lsm import encode_step_row, read_step, tables_of_parts
 from marble._core.raft import Proposal, build_entries
 from marble.errors import UsageError
 from marble.lsm import payload
@@ -64,24 +64,16 @@ def test_a_step_has_the_bytes_that_arrow_would_write(rng: random.Random) -> None
         assert encode_step_row(*dataclasses.astuple(asked)).to_pybytes() == aligned_payload(row)
 
 
-def test_a_step_is_the_same_whoever_reads_it(rng: random.Random, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_step_is_read_as_arrow_reads_it(rng: random.Random) -> None:
     given = [damaged(rng, payload.encode_step(any_step(rng))) for _ in range(5000)]
     given += [damaged(rng, step(rng, index)) for index in range(2000)]
-    assert 2000 < sum(read_step(each) is not None for each in given) < 6000
-    found = [outcome(payload.decode_step, each) for each in given]
-    monkeypatch.setattr(payload, "read_step", lambda _: None)
-    assert found == [outcome(payload.decode_step, each) for each in given]
-
-
-def test_operations_are_the_same_only_if_python_finds_them_so(rng: random.Random) -> None:
-    same = 0
-    for _ in range(3000):
-        one, other = damaged(rng, step(rng, 0)), step(rng, 0)
-        if have_same_operations(one, other):
-            same += 1
-            ones, others = (payload.decode_together(EntryKind.JOINT, each)[1] for each in (one, other))
-            assert ones == others
-    assert 100 < same < 2000
+    read = [(each, row) for each in given if (row := read_step(each)) is not None]
+    assert 2000 < len(read) < 6500
+    for each, row in read:
+        assert row == tuple(payload._decode_step_row(each, "a step"))
+    assert not [
+        each for each in given if outcome(payload.decode_step, each) == "a step of a transaction: it is malformed"
+    ]
 
 
 def keys_by_table(entry: Proposal, machine: TableMachine) -> dict[int, Keys]:
@@ -119,13 +111,9 @@ def test_steps_that_are_read_without_the_lock_of_python() -> None:
     machine, rows = TableMachine(), pa.record_batch({"id": pa.array(range(100_000), pa.int64())})
     create = payload.encode_create_table("a", rows.schema, ["id"])
     machine.apply(build_entries(0, 1, 1, [Proposal(EntryKind.CREATE_TABLE, 0, create)], 1))
-    one, other = (
-        payload.encode_step(
-            JointStep(StepKind.HOLD, 1), [payload.Operation(EntryKind.WRITE, 1, payload.encode_rows(each))]
-        )
-        for each in (rows, rows.slice(1))
+    one = payload.encode_step(
+        JointStep(StepKind.HOLD, 1), [payload.Operation(EntryKind.WRITE, 1, payload.encode_rows(rows))]
     )
-    assert (have_same_operations(one, one), have_same_operations(one, other)) == (True, False)
     assert tables_of_parts(EntryKind.JOINT, one, machine.checked) == {1}
     asked = EntryKind.JOINT, 0, one, machine.catalog
     assert wanted_by(*asked, machine.checked) == wanted_by(*asked, lambda _: None) != {}

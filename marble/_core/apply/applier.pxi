@@ -29,14 +29,14 @@ cdef enum Mode:
     COMMIT_PREPARED  # The conditions held when it was prepared, and its keys have been locked since.
 
 
-cdef uint8_t[256] KIND_LEVELS = [LEVEL_OF.get(kind, 0) for kind in range(256)]
+cdef uint8_t[256] KIND_LEVELS = [features.LEVEL_OF.get(kind, 0) for kind in range(256)]
 
 # Constructing a Result costs a third of applying a small write.
 cdef tuple SMALL_RESULTS = tuple(map(Result, range(64)))
 
 
 cdef inline cbool is_data_entry(uint8_t kind) noexcept nogil:
-    return kind == kWrite or kind == kDelete or kind == kDeleteRange or kind == kTransaction or kind == kConditional or kind == kAdjustment
+    return kind in (kWrite, kDelete, kDeleteRange, kTransaction, kConditional, kAdjustment, kJoint)
 
 
 cdef inline cbool has_request_id(const Entries* entries, int64_t row) noexcept nogil:
@@ -109,6 +109,7 @@ cdef object result_of(EntryResult result):
 @cython.final
 cdef class TableApplier(Applier):
     cdef readonly Publication publication
+    cdef readonly TwoPhaseState two_phase
     cdef SessionTable sessions
     cdef public int feature_level
     cdef public cbool needs_python, failed
@@ -133,8 +134,14 @@ cdef class TableApplier(Applier):
     cdef CChangePart* failed_part  # NULL: the entry as a whole
     cdef int failed_position  # among its conditions, or among several operations; else -1
 
+    # The current entry, if it is a two-phase commit step.
+    cdef CJointStep step
+    cdef StepEffect step_effect
+    cdef int64_t step_value  # its result, unless that is `rows`; else -1
+
     def __cinit__(self, SessionTable sessions not None, TimeGate gate not None, PlainTable leases not None):
         self.sessions, self.gate, self.leases.table, self.publication = sessions, gate, leases.core, Publication()
+        self.two_phase = TwoPhaseState()
         self.total_bytes = make_shared[atomic[int64_t]](0)
 
     # -- state that Python sets ------------------------------------------------------------------------------------------
@@ -166,6 +173,7 @@ cdef class TableApplier(Applier):
         self.tables.clear()
         self.unpublished.clear()
         self.stale.clear()
+        self.two_phase.clear()
         self.sessions, self.context.time_us = sessions, time_us
 
     def forget_notes(self, uint64_t index):
@@ -175,6 +183,8 @@ cdef class TableApplier(Applier):
 
     def add_table(self, uint32_t table, TableWriter writer not None):
         self.tables[table] = writer.core
+        if table == writer.core.get().table.id:
+            writer.core.get().locks.Clear()  # It may come from another applier.
         writer.core.get().CountIn(self.total_bytes)
 
     def remove_table(self, TableWriter writer not None):
@@ -260,6 +270,7 @@ cdef class TableApplier(Applier):
         cdef uint64_t index = entries.index[row], session = entries.session[row], sequence = entries.sequence[row]
         cdef KeptResult kept
         cdef EntryResult result
+        cdef shared_ptr[CBuffer] payload
         cdef int stop
         if not is_data_entry(kind) or KIND_LEVELS[kind] > self.feature_level:
             return NOT_NATIVE
@@ -274,9 +285,12 @@ cdef class TableApplier(Applier):
             self.sessions.mark_used(session, self.context.time_us)
             result.value, result.first_index = kept.value, kept.index
         else:
-            stop = self.execute(kind, entries.table[row], entries.Payload(row), APPLY)
+            payload = entries.Payload(row)
+            stop = self.execute_step(payload) if kind == kJoint else self.execute(kind, entries.table[row], payload, APPLY)
             if stop != DONE:
                 return stop
+            if kind == kJoint:
+                self.finish_step(payload, True)
             if has_id:
                 self.sessions.record(session, sequence, index, self.rows, self.context.time_us)
             result.value, result.first_index = self.rows, 0
@@ -296,7 +310,7 @@ cdef class TableApplier(Applier):
     cdef int execute(self, uint8_t kind, uint32_t table, const shared_ptr[CBuffer]& payload, Mode mode) except -1 nogil:
         """Execute all parts of an entry, or none, and set `rows`. Returns a `Stop`."""
         self.failed_part = NULL
-        self.rows, self.context.dry_run = 0, mode == PREPARE
+        self.rows, self.context.dry_run, self.context.owns_locks = 0, mode == PREPARE, mode == COMMIT_PREPARED
         self.status = ReadParts(kind, table, payload, &self.context, &self.parts)
         cdef int stop = self.execute_parts(mode) if self.status.ok() else <int>FAILED
         if stop != DONE or mode == PREPARE:
@@ -390,8 +404,152 @@ cdef class TableApplier(Applier):
         return True
 
     cdef int publish_tables(self, uint64_t index) except -1 nogil:
-        self.publication.publish(index, self.context.time_us, self.sessions.places.size(), self.unpublished)
+        cdef PreparedList* prepared = NULL
+        if self.two_phase.prepared_changed:
+            prepared = &self.two_phase.prepared
+        self.publication.publish(index, self.context.time_us, self.sessions.places.size(), self.unpublished, prepared)
         self.unpublished.clear()
+        self.two_phase.prepared_changed = False
+        return 0
+
+    # -- two-phase commit ------------------------------------------------------------------------------------------------
+
+    cdef int execute_step(self, const shared_ptr[CBuffer]& payload) except -1 nogil:
+        """Execute a step's rows, and note for `finish_step` what else it does. Returns a `Stop`."""
+        cdef CJointStep* step = &self.step
+        cdef uint64_t time_us = self.context.time_us
+        self.failed_part = NULL
+        self.step_effect, self.step_value = NO_EFFECT, 0
+        self.status = ReadStep(payload, step)
+        if not self.status.ok() or not is_valid_step(step):
+            step.kind = 0
+            return FAILED if self.status.IsOutOfMemory() else self.refuse("malformed_step", 0)
+        if step.kind > FORGET:
+            return self.refuse("no_entry_step", step.kind)
+        cdef size_t position = self.two_phase.position(step.transaction)
+        cdef Prepared* prepared = NULL
+        if position < self.two_phase.prepared.size():
+            prepared = self.two_phase.prepared[position].get()
+        cdef Decision* known = self.two_phase.decision(step.transaction, time_us)
+        if step.kind == HOLD:
+            return self.prepare_step(payload, prepared)
+        if step.kind == MAKE:
+            return self.commit_step(payload, prepared)
+        if step.kind == DROP:
+            self.step_effect = NO_EFFECT if prepared == NULL else RELEASE
+        elif step.kind == FORGET:
+            self.step_effect = FORGET_DECISIONS
+        elif known != NULL:
+            self.step_value = 0 if known.groups.empty() else known.time_us
+        elif step.kind == ASK:
+            self.step_effect = RECORD_DECISION  # It is aborted from here on.
+        else:
+            return self.decide_step(payload)
+        return DONE
+
+    cdef int prepare_step(self, const shared_ptr[CBuffer]& payload, Prepared* prepared) except -1 nogil:
+        if prepared != NULL:
+            self.step_value = prepared.time_us
+            return DONE
+        if self.two_phase.prepared.size() >= HELD_MAX:
+            return self.refuse("too_many_prepared", HELD_MAX)
+        self.step_effect, self.step_value = LOCK, self.context.time_us
+        return self.execute(kJoint, 0, payload, PREPARE)
+
+    cdef int decide_step(self, const shared_ptr[CBuffer]& payload) except -1 nogil:
+        cdef uint64_t time_us = self.context.time_us, first_us = self.step.times[0], last_us = self.step.times[1]
+        if time_us < last_us:
+            return self.refuse("clock_behind", last_us - time_us)
+        if time_us > first_us and time_us - first_us > DECIDE_US:
+            return DONE
+        self.step_effect, self.step_value = RECORD_DECISION, time_us
+        return self.execute(kJoint, 0, payload, APPLY)
+
+    cdef int commit_step(self, const shared_ptr[CBuffer]& payload, Prepared* prepared) except -1 nogil:
+        if prepared == NULL:
+            return self.refuse("not_prepared", 0)
+        if self.context.time_us < self.step.times[0]:
+            return self.refuse("clock_behind", self.step.times[0] - self.context.time_us)
+        self.context.CountWork(payload.get().size())
+        if not HaveSameOperations(payload, prepared.payload):
+            return self.refuse("other_operations", 0)
+        self.step_effect, self.step_value = RELEASE, -1
+        return self.execute(kJoint, 0, payload, COMMIT_PREPARED)
+
+    cdef int refuse(self, const char* code, uint64_t number) except -1 nogil:
+        cdef CRefusal refusal
+        refusal.code, refusal.number = code, number
+        self.status = self.context.Refuse(refusal)
+        return FAILED
+
+    cdef int finish_step(self, const shared_ptr[CBuffer]& payload, cbool succeeded) except -1 nogil:
+        """Do what `execute_step` has noted, and set `rows` to the result. A refused step does no more than release its locks."""
+        cdef CJointStep* step = &self.step
+        cdef uint64_t time_us = self.context.time_us
+        cdef size_t position
+        if step.kind != 0:
+            self.two_phase.expire(time_us)
+        if self.step_effect == RELEASE:
+            position = self.two_phase.position(step.transaction)
+            self.set_locked(self.two_phase.prepared[position].get(), False)
+            self.two_phase.end(position, step.times[0] if step.kind == MAKE else 0)
+        if not succeeded:
+            return 0
+        if self.step_effect == LOCK:
+            self.lock_keys(payload, time_us)
+        elif self.step_effect == FORGET_DECISIONS:
+            self.two_phase.forget(step.numbers)
+        elif self.step_effect == RECORD_DECISION and step.kind == ASK:
+            self.two_phase.record(step.transaction, time_us + DECIDE_US, vector[uint64_t]())
+        elif self.step_effect == RECORD_DECISION:
+            self.two_phase.record(step.transaction, time_us, step.numbers)
+        if step.kind != MAKE and (step.kind != DECIDE or self.step_effect == NO_EFFECT):
+            self.notes.AddIdle(self.context.index)
+        if self.step_value >= 0:
+            self.rows = self.step_value
+        return 0
+
+    cdef int lock_keys(self, const shared_ptr[CBuffer]& payload, uint64_t time_us) except -1 nogil:
+        """Keep the transaction of `step` as prepared. Its `parts` are valid, and their tables are registered."""
+        cdef PreparedRef added = make_shared[Prepared]()
+        cdef Prepared* prepared = added.get()
+        cdef CStatus status = CopyPayload(payload.get()[0], &prepared.payload)
+        cdef CWritableTable* table
+        cdef CPlainTable* written
+        cdef LockedKeys* locked
+        cdef size_t i
+        prepared.transaction, prepared.coordinator = self.step.transaction, self.step.group
+        prepared.index, prepared.time_us = self.context.index, time_us
+        prepared.locked.resize(self.parts.size())
+        for i in range(self.parts.size()):
+            locked, written = &prepared.locked[i], &self.leases.table
+            locked.table = locked.origin = self.parts[i].table
+            if locked.table != kLeases:
+                table = self.tables[locked.table].get()
+                locked.origin = table.origin
+                written = &table.table if locked.table == table.table.id else &table.previous[locked.table].table
+            if status.ok():
+                status = KeysOfPart(self.parts[i], written[0], &locked.keys, &locked.ranges)
+        if not status.ok():
+            with gil:
+                raise_status(status)
+        self.two_phase.prepared.push_back(added)
+        self.two_phase.prepared_changed = True
+        return self.set_locked(prepared, True)
+
+    cdef int set_locked(self, Prepared* prepared, cbool is_locked) except -1 nogil:
+        cdef LockedKeys* locked
+        cdef CRowLocks* locks
+        cdef size_t i, j
+        for i in range(prepared.locked.size()):
+            locked = &prepared.locked[i]
+            if locked.table == kLeases:
+                continue
+            locks = &self.tables[locked.table].get().locks
+            for j in range(locked.keys.size()):
+                locks.Set(locked.keys[j], is_locked)
+            for j in range(locked.ranges.size()):
+                locks.Set(locked.ranges[j], is_locked)
         return 0
 
     # -- with Python -----------------------------------------------------------------------------------------------------
@@ -418,11 +576,28 @@ cdef class TableApplier(Applier):
         finally:
             self.close_tables()
 
-    def prepare(self, payload, uint64_t index, host):
-        self.execute_step(payload, index, PREPARE, host)
+    def restore_prepared(self, payload, uint64_t index, uint64_t time_us, host):
+        cdef shared_ptr[CBuffer] data = unwrap_buffer(payload).ValueOrDie()
+        raise_status(ReadStep(data, &self.step))
+        raise_status(ReadParts(kJoint, 0, data, &self.context, &self.parts))
+        for part in self.parts:
+            if part.table != kLeases and not self.tables.count(part.table) and not host.register_previous(part.table):
+                raise CorruptionError(f"a prepared transaction locks table {part.table}, which does not exist")
+        self.context.index = index
+        self.lock_keys(data, time_us)
+        self.parts.clear()
 
-    def commit_step(self, payload, uint64_t index, host, *, cbool prepared):
-        return self.execute_step(payload, index, COMMIT_PREPARED if prepared else APPLY, host)
+    def execute_operations(self, payload, uint64_t index, host):
+        cdef shared_ptr[CBuffer] data = unwrap_buffer(payload).ValueOrDie()
+        self.context.index, self.context.holds_gil = index, True
+        outcome = None
+        try:
+            while outcome is None:
+                outcome = self.outcome(self.execute_with_gil(data), kJoint, data, host)
+        finally:
+            self.close_tables()
+        if type(outcome) is not int:
+            raise outcome
 
     def purge(self, uint32_t table, string lower, uint64_t index, host):
         cdef CWritableTable* target = NULL
@@ -450,9 +625,9 @@ cdef class TableApplier(Applier):
         finally:
             self.context.AcquireGil()
 
-    cdef int execute_with_gil(self, const shared_ptr[CBuffer]& step, Mode mode) except -1 nogil:
+    cdef int execute_with_gil(self, const shared_ptr[CBuffer]& step) except -1 nogil:
         try:
-            return self.execute(kJoint, 0, step, mode)
+            return self.execute(kJoint, 0, step, COMMIT_PREPARED)
         finally:
             self.context.AcquireGil()
 
@@ -478,25 +653,14 @@ cdef class TableApplier(Applier):
                 outcome = None if stop == NOT_NATIVE else self.outcome(stop, kind, entries.Payload(row), host)
                 if outcome is None:
                     return 0
-                result = Result(outcome) if type(outcome) is int else Result(0, outcome.code, str(outcome))
+                if kind == kJoint:
+                    self.finish_step(entries.Payload(row), type(outcome) is int)
+                result = Result(self.rows) if type(outcome) is int else Result(0, outcome.code, str(outcome))
             # A request that is refused for now may be retried with the same id.
             if has_id and result.error_code != UnavailableError.code:
                 self.sessions.remember(session, sequence, index, result)
         results.append(result)
         return self.note_done(entries, row, result.error_code is not None or result.index != 0)
-
-    cdef object execute_step(self, payload, uint64_t index, Mode mode, host):
-        cdef shared_ptr[CBuffer] data = unwrap_buffer(payload).ValueOrDie()
-        self.context.index, self.context.holds_gil = index, True
-        outcome = None
-        try:
-            while outcome is None:
-                outcome = self.outcome(self.execute_with_gil(data, mode), kJoint, data, host)
-        finally:
-            self.close_tables()
-        if type(outcome) is not int:
-            raise outcome
-        return outcome
 
     cdef object outcome(self, int stop, uint8_t kind, const shared_ptr[CBuffer]& payload, host):
         """What came of `execute`: a row count, the error that refuses the entry, or None if it has to be executed again."""

@@ -27,8 +27,7 @@ cdef extern from "apply/joint_steps.hpp" namespace "marble" nogil:
         vector[uint64_t] times, numbers
 
     CResult[shared_ptr[CBuffer]] EncodeStepRow(const CJointStep& step) except +
-    cbool ReadStep(const shared_ptr[CBuffer]& payload, CJointStep* step) except +
-    cbool HaveSameOperations(const shared_ptr[CBuffer]& one, const shared_ptr[CBuffer]& other) except +
+    CStatus ReadStep(const shared_ptr[CBuffer]& payload, CJointStep* step) noexcept
     cbool CheckPart(const CChangePart& part, const CPlainTable& table) except +
 
 
@@ -83,19 +82,12 @@ def encode_step_row(uint8_t kind, uint64_t transaction, uint32_t group, times, n
 
 def read_step(payload):
     cdef CJointStep step
-    if not ReadStep(unwrap_buffer(payload).ValueOrDie(), &step):
+    cdef CStatus status = ReadStep(unwrap_buffer(payload).ValueOrDie(), &step)
+    if status.IsOutOfMemory():
+        raise_status(status)
+    if not status.ok():
         return None
     return step.kind, step.transaction, step.group, step.times, step.numbers, step.sender
-
-
-def have_same_operations(one, other):
-    cdef shared_ptr[CBuffer] first = unwrap_buffer(one).ValueOrDie(), second = unwrap_buffer(other).ValueOrDie()
-    cdef cbool same
-    if first.get().size() <= LOCKED_BYTES_MAX:
-        return HaveSameOperations(first, second)
-    with nogil:
-        same = HaveSameOperations(first, second)
-    return same
 
 
 def tables_of_parts(uint8_t kind, payload, find):

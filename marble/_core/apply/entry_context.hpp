@@ -36,6 +36,7 @@ class EntryContext {
   uint64_t time_us = 0;     // the highest timestamp in the log so far
   uint64_t dated_from = 0;  // From this log index on, every replica knows which entry wrote each row.
   bool dry_run = false;     // The entry will be rolled back.
+  bool owns_locks = false;  // The entry commits a prepared transaction, so its keys are locked for it.
   bool holds_gil = false;   // The caller does, and allows it to be released.
   int64_t kept_bytes = 0;   // of before-images and sums, in this run
   Refusal refusal;

@@ -1,7 +1,6 @@
-// The payloads of steps of transactions over several groups (marble/model/joint_changes.py), which every replica reads at each step.
+// The payloads of two-phase commit steps (marble/model/joint_changes.py).
 //
 // Ownership: what is returned owns its memory. Thread safety: pure.
-// Invariant: what is read here, marble/lsm/payload.py reads alike. Of anything else that has the last word.
 #pragma once
 
 #include <algorithm>
@@ -37,11 +36,8 @@ inline Result<std::shared_ptr<Buffer>> EncodeStepRow(const JointStep& step) {
   return writer.Finish();
 }
 
-// Of the payload of a JOINT.
-inline bool ReadStep(const std::shared_ptr<Buffer>& payload, JointStep* step) {
-  PartColumns all;
-  if (!all.Read(payload, /*conditional=*/true).ok() || all.kinds[0] != kStep || all.payloads[0].empty()) return false;
-  const auto row = all.Payload(0);
+// Reads the IPC layout that marble and Arrow C++ write.
+inline bool ReadDirectStep(const std::shared_ptr<Buffer>& row, JointStep* step) {
   DirectReader reader(row);
   const auto take = [&reader]<typename T>(T* value) {
     std::span<const T> values;
@@ -60,9 +56,35 @@ inline bool ReadStep(const std::shared_ptr<Buffer>& payload, JointStep* step) {
          take_list(&step->numbers) && take(&step->sender) && reader.at_end();
 }
 
-// Whether the payloads of two JOINTs are known to have the same operations.
+// Converts any other valid IPC layout to that one.
+inline Result<std::shared_ptr<Buffer>> NormalizeStep(const std::shared_ptr<Buffer>& payload) {
+  const auto numbers = arrow::list(arrow::uint64());
+  const auto schema = arrow::schema({{"kind", arrow::uint8()}, {"transaction", arrow::uint64()}, {"group", arrow::uint32()}, {"times", numbers},
+                                     {"numbers", numbers}, {"sender", arrow::uint32()}});
+  ARROW_ASSIGN_OR_RAISE(const auto row, DecodePayload(payload, schema));
+  ARROW_RETURN_NOT_OK(row->ValidateFull());
+  return EncodePayload(*row);
+}
+
+// Reads which step a JOINT is.
+inline Status ReadStep(const std::shared_ptr<Buffer>& payload, JointStep* step) noexcept {
+  return Guarded([&]() -> Status {
+    PartColumns all;
+    ARROW_RETURN_NOT_OK(all.Read(payload, /*conditional=*/true));
+    if (all.kinds[0] != kStep || all.payloads[0].empty()) return Status::Invalid("the first part is no step");
+    if (ReadDirectStep(all.Payload(0), step)) return Status::OK();
+    ARROW_ASSIGN_OR_RAISE(const auto row, NormalizeStep(all.Payload(0)));
+    return ReadDirectStep(row, step) ? Status::OK() : Status::Invalid("a step is one row without nulls");
+  });
+}
+
+// A slice of a batch of entries would keep all of them alive.
+inline Status CopyPayload(const Buffer& payload, std::shared_ptr<Buffer>* copy) noexcept { return payload.CopySlice(0, payload.size()).Value(copy); }
+
+// Whether two JOINTs are well-formed and have the same operations.
 inline bool HaveSameOperations(const std::shared_ptr<Buffer>& one, const std::shared_ptr<Buffer>& other) {
   auto ones = PartsOf(kJoint, 0, one), others = PartsOf(kJoint, 0, other);
+  if (ones.status().IsOutOfMemory()) throw std::bad_alloc();
   if (!ones.ok() || !others.ok()) return false;
   for (auto* parts : {&*ones, &*others}) std::erase_if(*parts, [](const ChangePart& part) { return part.is_condition(); });
   return std::ranges::equal(*ones, *others, [](const ChangePart& a, const ChangePart& b) {

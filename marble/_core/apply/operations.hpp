@@ -51,7 +51,7 @@ class Operation {
 
   Result<int64_t> DeleteRange() {
     ARROW_ASSIGN_OR_RAISE(KeyRange range, OrMalformed(DecodeRange(part_), context_));
-    if (target_.locks.Conflicts(range)) return context_->Refuse({"locked"});
+    if (!context_->owns_locks && target_.locks.Conflicts(range)) return context_->Refuse({"locked"});
     if (table_.lower && !KeyRange{*table_.lower, table_.upper}.Covers(range)) return context_->Refuse({"moved"});
     return RangeDelete(std::move(range), &target_, context_).Run(keeps_before_);
   }
@@ -61,6 +61,7 @@ class Operation {
     ARROW_RETURN_NOT_OK(given_.Read(part_, target_, context_));
     const uint32_t key[] = {0};
     RowLookup lookup(&target_, given_, key, context_);
+    lookup.IncludeOwnWrites();
     ARROW_RETURN_NOT_OK(lookup.FindInMemory());
     if (!lookup.done()) ARROW_RETURN_NOT_OK(lookup.ReadWholeRows());
     if (!lookup.rows[0].exists()) return context_->Refuse({"no_row"});
@@ -113,6 +114,7 @@ class Operation {
   Result<std::shared_ptr<RecordBatch>> Merge(const RecordBatch& written) {
     const KeyGroups groups(*given_.keys);
     RowLookup lookup(&target_, given_, groups.firsts, context_);
+    lookup.IncludeOwnWrites();
     ARROW_RETURN_NOT_OK(lookup.FindInMemory());
     ARROW_RETURN_NOT_OK(ReadRowsToMerge(written, &lookup));
     ARROW_ASSIGN_OR_RAISE(auto merged, MergeRows(table_, written, groups, lookup.rows, context_));

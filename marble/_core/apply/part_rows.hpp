@@ -89,12 +89,13 @@ class PartRows {
     const PlainTable& written = previous == nullptr ? table : previous->table;
     ARROW_ASSIGN_OR_RAISE(rows, OrMalformed(DecodeRows(part, written), context));
     const bool blind = part.kind == kWrite && table.operators.empty() && !target.keeps_before;
-    if (!blind || !target.locks.empty() || table.lower) {
+    const bool may_conflict = !target.locks.empty() && !context->owns_locks;
+    if (!blind || may_conflict || table.lower) {
       key_columns.reserve(table.key.size());
       for (size_t i = 0; i < table.key.size(); ++i) key_columns.push_back(rows->column_data(part.kind == kWrite ? written.key[i] : static_cast<int>(i)));
       ARROW_ASSIGN_OR_RAISE(keys, table.codec->EncodeColumns(key_columns, rows->num_rows()));
     }
-    if (!target.locks.empty() && target.locks.Conflicts(*keys)) return context->Refuse({"locked"});
+    if (may_conflict && target.locks.Conflicts(*keys)) return context->Refuse({"locked"});
     if (part.kind == kWrite && previous != nullptr) ARROW_RETURN_NOT_OK(ConvertRows(*previous, table, context));
     if (!part.is_condition() && table.lower && !Within(*table.lower, table.upper)) return context->Refuse({"moved"});
     return Status::OK();

@@ -15,6 +15,8 @@ cdef class Publication:
     cdef uint64_t index, time_us
     cdef size_t session_count
     cdef unordered_map[uint32_t, PublishedTable] tables  # those that have changed since `forget`
+    cdef PreparedList prepared
+    cdef uint64_t prepared_at  # the applied index when they last changed
 
     @property
     def applied_index(self):
@@ -31,22 +33,29 @@ cdef class Publication:
         cdef uint64_t index = 0, time_us = 0
         cdef size_t session_count = 0
         cdef vector[pair[uint32_t, PublishedTable]] tables
+        cdef PreparedList prepared
+        cdef cbool prepared_changed = False
         # Python objects are made afterwards: that may run a finalizer, which may read.
         with self.lock:
             index, time_us, session_count = self.index, self.time_us, self.session_count
             for each in self.tables:
                 if each.second.index > known:
                     tables.push_back(each)
+            if self.prepared_at > known:
+                prepared, prepared_changed = self.prepared, True
         changed = []
         for each in tables:
             changed.append((each.first, [snapshot_of(state) for state in each.second.states]))
-        return index, time_us, session_count, changed
+        return index, time_us, session_count, changed, wrap_prepared(prepared) if prepared_changed else None
 
     def forget(self):
         with self.lock:
             self.tables.clear()
 
-    cdef int publish(self, uint64_t index, uint64_t time_us, size_t session_count, const vector[TableRef]& changed) except -1 nogil:
+    cdef int publish(
+        self, uint64_t index, uint64_t time_us, size_t session_count, const vector[TableRef]& changed, PreparedList* prepared
+    ) except -1 nogil:
+        """`prepared` is NULL if they have not changed."""
         cdef CWritableTable* table
         cdef PublishedTable* published
         cdef size_t i, j
@@ -59,6 +68,8 @@ cdef class Publication:
                 published.states[0] = table.memtable.get().Take()
                 for j in range(table.indexes.size()):
                     published.states[1 + j] = table.indexes[j].entries.get().Take()
+            if prepared != NULL:
+                self.prepared, self.prepared_at = prepared[0], index
             self.index, self.time_us, self.session_count = index, time_us, session_count
         return 0
 

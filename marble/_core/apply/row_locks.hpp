@@ -17,6 +17,7 @@ class RowLocks {
  public:
   bool empty() const { return keys_.empty() && ranges_.empty(); }
 
+  void Clear() noexcept { *this = {}; }
   void Set(const std::string& key, bool locked) { locked ? (void)keys_.insert(key) : (void)keys_.erase(key); }
   void Set(const KeyRange& range, bool locked) {
     if (locked) return ranges_.push_back(range);

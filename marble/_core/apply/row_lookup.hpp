@@ -21,6 +21,9 @@ class RowLookup {
   RowLookup(WritableTable* table, const PartRows& part, std::span<const uint32_t> wanted, EntryContext* context)
       : rows(wanted.size()), target_(*table), table_(table->table), part_(part), wanted_(wanted), context_(context) {}
 
+  // A merge or an addition sees what its own transaction wrote, even if that has expired already. Stored logs depend on this.
+  void IncludeOwnWrites() { includes_own_ = true; }
+
   // The first step. It leaves the keys that are not in memory to `ReadFiles`.
   Status FindInMemory() {
     ARROW_RETURN_NOT_OK(target_.PrepareLookups());
@@ -105,7 +108,7 @@ class RowLookup {
 
  private:
   void Set(size_t i, FoundRow found) {
-    const bool expires = found.exists() && table_.expiry.exists();
+    const bool expires = found.exists() && table_.expiry.exists() && !(includes_own_ && found.source->IndexOf(found.row) == context_->index);
     if (!expires || !Expiry::IsUpTo(*found.source->columns[static_cast<size_t>(table_.expiry.column)], found.row, expired_until_)) rows[i] = found;
   }
 
@@ -148,6 +151,7 @@ class RowLookup {
   const std::span<const uint32_t> wanted_;  // ascending
   EntryContext* const context_;
   int64_t expired_until_ = 0;
+  bool includes_own_ = false;
   std::shared_ptr<const State> state_;
   std::vector<uint32_t> missing_;  // positions in `rows`, ascending
   size_t read_ = 0;                // how many of them were looked up in the files

@@ -26,9 +26,11 @@ cdef extern from "apply/operations.hpp" namespace "marble" nogil:
 
     cdef cppclass CEntryContext "marble::EntryContext":
         uint64_t index, time_us, dated_from
-        cbool dry_run, holds_gil
+        cbool dry_run, owns_locks, holds_gil
         int64_t kept_bytes
         CRefusal refusal
+        CStatus Refuse(CRefusal why) except +
+        void CountWork(int64_t nbytes) noexcept
         void AcquireGil() noexcept
 
     cdef cppclass CStoredFile "marble::StoredFile":
@@ -46,6 +48,7 @@ cdef extern from "apply/operations.hpp" namespace "marble" nogil:
         void Seal() except +
 
     cdef cppclass CRowLocks "marble::RowLocks":
+        void Clear() noexcept
         void Set(const string& key, cbool locked) except +
         void Set(const CKeyRange& keys, cbool locked) except +
 
@@ -140,6 +143,10 @@ cdef CKeyRange key_range(bytes lower, bytes upper) except *:
     return keys
 
 
+cdef list ranges_of(vector[CKeyRange]& ranges):
+    return [(each.lower, each.upper.value() if each.upper.has_value() else None) for each in ranges]
+
+
 cdef CStoredFile stored_file(file, size_t run) except *:
     cdef CStoredFile stored
     stored.name, stored.run, stored.first_key, stored.last_key = file.name.encode(), run, file.first_key, file.last_key
@@ -180,12 +187,6 @@ cdef class TableWriter:
         previous.table, previous.mapping.from_places = table.core, places
         batch_of(defaults, &previous.mapping.defaults)
         self.core.get().previous[table.core.id] = previous
-
-    def set_locked(self, keys, ranges, cbool locked):
-        for key in keys:
-            self.core.get().locks.Set(<string>key, locked)
-        for lower, upper in ranges:
-            self.core.get().locks.Set(key_range(lower, upper), locked)
 
     def set_memtable(self, Memtable memtable not None, indexes, int64_t index_room):
         cdef CWritableTable* core = self.core.get()
@@ -233,7 +234,7 @@ def keys_of_parts(uint8_t kind, uint32_t table, payload, find):
         take_gil(released)
         if not status.ok():
             break
-        found.append((part.table, keys, [(each.lower, each.upper.value() if each.upper.has_value() else None) for each in ranges]))
+        found.append((part.table, keys, ranges_of(ranges)))
     if not status.ok() and not status.IsOutOfMemory():
         raise UsageError("an entry's payload is malformed")
     raise_status(status)

@@ -8,7 +8,8 @@ from typing import Any
 
 import pyarrow as pa
 from reference.applier.conditions import check_conditions
-from reference.applier.operations import apply_operations, delete_range, plan_all
+from reference.applier.operations import apply_operations, delete_range
+from reference.applier.two_phase import TwoPhase
 
 from marble._core.raft import Proposal, build_entries, entry_heads, payload_at
 from marble.errors import ConditionError, MovedError, UnavailableError, UsageError
@@ -19,18 +20,20 @@ from marble.model.features import LEVEL_OF
 from marble.model.machine import Result
 from marble.types import EntryKind
 
-DATA_KINDS = {*payload.OPERATION_KINDS, *payload.TOGETHER} - {EntryKind.JOINT}
+DATA_KINDS = {*payload.OPERATION_KINDS, *payload.TOGETHER}
 
 
 class ReferenceMachine(TableMachine):
-    """Keeps its tables in memory. It shares the catalog, the session table and the two-phase commit protocol with the real one."""
+    """Keeps its tables in memory. It shares the catalog and the session table with the real one."""
 
     def __init__(self) -> None:
         super().__init__()
         self._kinds: dict[int, EntryKind] = {}
         self._execute_other = self._entries.execute
         self._entries.execute = self._execute  # type: ignore[method-assign]
-        self._working.applier = self._entries._applier = _Steps(self)  # type: ignore[assignment]
+        self._entries._applier = _Purging(self._applier)  # type: ignore[assignment]
+        self.joint = self._steps = TwoPhase(self._working, self.require, self.operate)  # type: ignore[assignment]
+        self._working.is_locked = self._steps.is_locked  # type: ignore[method-assign]
 
     def apply(self, entries: pa.RecordBatch) -> list[Result]:
         """Passes data entries off as commands, which the native loop leaves to Python."""
@@ -47,10 +50,14 @@ class ReferenceMachine(TableMachine):
     def _execute(self, kind: int, index: int, session: int, table: int, data: pa.Buffer) -> Result:
         real = self._kinds.pop(index, None)
         if real is None:
-            return self._execute_other(kind, index, session, table, data)
+            result = self._execute_other(kind, index, session, table, data)
+            self._steps.show_locks()
+            return result
         if real in LEVEL_OF:
             self._applier.reach(LEVEL_OF[real], index)
         try:
+            if real is EntryKind.JOINT:
+                return Result(self._steps.take(index, self._applier.time_us, data))
             if real in payload.OPERATION_KINDS:
                 return Result(self.operate([payload.Operation(real, table, data)], index))
             conditions, operations = payload.decode_together(real, data)
@@ -78,32 +85,14 @@ class ReferenceMachine(TableMachine):
         return applied.rows
 
 
-class _Steps:
-    """Stands in for the native applier where Python asks it to change rows."""
+class _Purging:
+    """Stands in for the native applier where a catalog entry deletes rows."""
 
-    def __init__(self, machine: ReferenceMachine) -> None:
-        self._machine = machine
+    def __init__(self, applier: object) -> None:
+        self._applier = applier
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._machine._applier, name)
-
-    def prepare(self, data: pa.Buffer, index: int, working: Any) -> None:
-        conditions, operations = payload.decode_together(EntryKind.JOINT, data)
-        self._machine.require(conditions)
-        for operation in operations:
-            info = working.table(operation.table)
-            if info.options.ttl_column and (operation.kind is EntryKind.ADD or info.options.merge):
-                raise UsageError(
-                    f"table {info.name!r}: a transaction over several partitions cannot add to rows that expire, nor change any "
-                    "if they are merged: change one partition at a time, or choose partition_by so that what belongs together has the "
-                    "same values there"
-                )
-        plan_all(operations, working.tree, self.time_us)
-
-    def commit_step(self, data: pa.Buffer, index: int, working: Any, *, prepared: bool) -> int:
-        conditions, operations = payload.decode_together(EntryKind.JOINT, data)
-        self._machine.require([] if prepared else conditions)
-        return self._machine.operate(operations, index)
+        return getattr(self._applier, name)
 
     def purge(self, table: int, lower: bytes, index: int, working: Any) -> None:
         delete_range(working.tree(table), KeyRange(lower), index, self.time_us)
