@@ -19,7 +19,7 @@ from marble._core.plain import plain_table
 from marble._core.raft import encode_payload, touched_tables
 from marble.database.subscription import Subscription
 from marble.errors import MarbleError, NotLeaderError, UsageError
-from marble.model.changes import INDEX, ChangesRequest, ChangeStep
+from marble.model.changes import DELETE, INDEX, OPERATION, WRITE, ChangesRequest, ChangeStep
 from marble.model.schema import TableInfo
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
@@ -130,7 +130,10 @@ class EntryCalls:
         """Send the log entries of `step`. False if they alone do not tell the client what changed."""
         if call.table is None or step.index is None:
             return False
-        indexes = pc.unique(step.batches[call.table.id][INDEX]).cast(pa.uint64())
+        batch = step.batches[call.table.id]
+        if not {WRITE, DELETE}.issuperset(pc.unique(batch[OPERATION]).to_pylist()):
+            return False
+        indexes = pc.unique(batch[INDEX]).cast(pa.uint64())
         first, end = indexes[0].as_py(), indexes[-1].as_py() + 1
         entries = call.backend.node.feed.cache.read(call.backend.group, first, end, 1 << 40)
         entries = entries.filter(pc.is_in(entries["index"], indexes))

@@ -5,7 +5,7 @@ The payload of a call is a `FetchRequest` as JSON. An empty payload cancels the 
 =========  ==========================================================================================================================
 outcome    answer
 =========  ==========================================================================================================================
-`DONE`     one step: a u64, that many bytes of JSON (`_StepHead`), then an Arrow IPC stream for each table that has changes
+`DONE`     one step: an Arrow IPC stream for each table that has changes, JSON (`_StepTrailer`), and the size of that as a u64
 `PART`     the same for a part of a snapshot. A call with ``after`` fetches the next part
 `QUIET`    the call waits; the tables have not changed up to the answer's index
 `FAILED`   an ack with the error
@@ -69,7 +69,7 @@ class FetchRequest(Message):
         return ChangesRequest(tables, self.since, self.until, timeout_s, *flags, None, self.kind, self.from_start)
 
 
-class _StepHead(Message):
+class _StepTrailer(Message):
     """Tables are positions in the request. ``sizes``: the bytes of each table's stream, or 0. ``left``: `Fetch.tables`."""
 
     index: int | None
@@ -98,34 +98,33 @@ def decode_fetch(data: pa.Buffer) -> FetchRequest:
 
 def encode_fetched(tables: Sequence[TableInfo], step: ChangeStep, left: Collection[int]) -> pa.Buffer:
     """The payload of an answer. The size of an IPC stream is a multiple of 8, as that of a payload must be."""
-    streams = [_encode_batch(step.batches.get(info.id)) for info in tables]
+    sink, sizes = pa.BufferOutputStream(), []
+    for info in tables:
+        start = sink.tell()
+        if (batch := step.batches.get(info.id)) is not None:
+            with pa.ipc.RecordBatchStreamWriter(sink, batch.schema) as writer:
+                writer.write_batch(batch)
+        sizes.append(sink.tell() - start)
     span = None if step.span is None else payload.encode_span(step.span).to_pybytes()
     places = [place for place, info in enumerate(tables) if info.id in left]
-    head = encode_json(_StepHead(step.index, span, [len(each) for each in streams], places))
-    head += b" " * (-len(head) % 8)
-    return pa.py_buffer(b"".join([_SIZE.pack(len(head)), head, *streams]))
-
-
-def _encode_batch(batch: pa.RecordBatch | None) -> pa.Buffer:
-    if batch is None:
-        return NO_PAYLOAD
-    sink = pa.BufferOutputStream()
-    with pa.ipc.RecordBatchStreamWriter(sink, batch.schema) as writer:
-        writer.write_batch(batch)
+    trailer = encode_json(_StepTrailer(step.index, span, sizes, places))
+    trailer += b" " * (-len(trailer) % 8)
+    sink.write(trailer + _SIZE.pack(len(trailer)))
     return sink.getvalue()
 
 
 def decode_fetched(tables: Sequence[TableInfo], data: pa.Buffer) -> tuple[ChangeStep, list[int]]:
     """The inverse of `encode_fetched`. Raises ProtocolError."""
     try:
-        at = _SIZE.size + _SIZE.unpack_from(data)[0]
-        head = decode_json(data[_SIZE.size : at], _StepHead, "a step of changes", len(data), ProtocolError)
-        batches = {}
-        for info, size in zip(tables, head.sizes, strict=True):
+        end = len(data) - _SIZE.size
+        text = data[end - _SIZE.unpack_from(data, end)[0] : end]
+        trailer = decode_json(text, _StepTrailer, "a step of changes", len(data), ProtocolError)
+        batches, at = {}, 0
+        for info, size in zip(tables, trailer.sizes, strict=True):
             if size:
                 reader = pa.ipc.RecordBatchStreamReader(data.slice(at, size), options=_ALIGNED)
                 batches[info.id], at = reader.read_next_batch(), at + size
-        span = None if head.span is None else payload.decode_span(pa.py_buffer(head.span))
-        return ChangeStep(batches, head.index, span), [tables[place].id for place in head.left]
+        span = None if trailer.span is None else payload.decode_span(pa.py_buffer(trailer.span))
+        return ChangeStep(batches, trailer.index, span), [tables[place].id for place in trailer.left]
     except (ValueError, IndexError, OverflowError, OSError, StopIteration, struct.error, pa.ArrowException) as error:
         raise ProtocolError(f"a step of changes is invalid: {error}") from None
