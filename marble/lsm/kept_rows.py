@@ -14,6 +14,8 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from marble._core.rows import bytes_of_buffers
+
 PACKED_ROWS: Final = 256
 
 
@@ -46,7 +48,7 @@ class KeptRows:
             self._loose, self._loose_rows = [], 0
         if not rows.num_rows:
             return 0
-        nbytes: int = rows.nbytes
+        nbytes = bytes_of_buffers(rows)
         self._indexes.frombytes(memoryview(indexes).cast("B"))
         self._loose.append(rows)
         self._loose_rows += rows.num_rows
@@ -83,7 +85,7 @@ class KeptRows:
             gone = rows.pop(0)
             self._loose_rows -= gone.num_rows if rows is self._loose else 0
             self._passed -= gone.num_rows
-            self.nbytes -= gone.nbytes
+            self.nbytes -= bytes_of_buffers(gone)
 
     def early(self) -> int:
         """An entry with which some of the oldest rows go."""
@@ -110,7 +112,7 @@ class KeptRows:
             for batch in pa.ipc.open_stream(source):
                 part = batch.slice(0, left)
                 made._parts.append(part)
-                made.nbytes += part.nbytes
+                made.nbytes += bytes_of_buffers(part)
                 left -= part.num_rows
         return made
 
@@ -124,7 +126,7 @@ def _packed(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
 
 
 def _nbytes(batches: list[pa.RecordBatch]) -> int:
-    return sum(each.nbytes for each in batches)
+    return sum(map(bytes_of_buffers, batches))
 
 
 def null_rows(schema: pa.Schema, count: int) -> pa.RecordBatch:

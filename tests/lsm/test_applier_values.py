@@ -203,6 +203,20 @@ def test_floats_are_the_same_keys(key: pa.DataType, options: TableOptions) -> No
     assert accepted(schema, options, turns) > 200
 
 
+@pytest.mark.slow(sample=3)
+@pytest.mark.parametrize("type_", VALUES, ids=str)
+def test_single_rows_are_read_from_large_blocks(type_: pa.DataType) -> None:
+    """Only a part of such a block is read."""
+    rng, schema, values = random.Random(4), schema_of(type_), [None, *VALUES[type_]]
+    turns = [[(write(schema, range(first, 9000, 5), rng.choices(values, k=1800)), 1)] for first in range(5)]
+    turns.append([])
+    for key in rng.sample(range(9500), 40):
+        asked = pa.record_batch([[key], [rng.choice(values)]], schema=pa.schema([schema.field(1), schema.field(0)]))
+        condition = payload.Condition(ConditionKind.EQUALS, 1, payload.encode_rows(asked), ("value",))
+        turns[-1] += [on_condition(schema, condition), (write(schema, [key], [None]), 1)]
+    assert accepted(schema, TableOptions(merge=(("value", "last"),)), turns) > 45
+
+
 def test_a_null_that_is_forbidden_in_a_list_is_refused_alone() -> None:
     schema = schema_of(pa.list_(pa.field("item", pa.int8(), nullable=False)))
     turn = [(write(schema, [key], [value]), 1) for key, value in enumerate([[1], [2, None], None, [3]])]

@@ -542,12 +542,12 @@ cdef class TableApplier(Applier):
         cdef CRowLocks* locks
         cdef size_t i, j
         for i in range(prepared.locked.size()):
-            locked = &prepared.locked[i]
+            # They are unlocked in reverse order, which is the cheapest.
+            locked = &prepared.locked[i if is_locked else prepared.locked.size() - 1 - i]
             if locked.table == kLeases:
                 continue
             locks = &self.tables[locked.table].get().locks
-            for j in range(locked.keys.size()):
-                locks.Set(locked.keys[j], is_locked)
+            locks.Set(locked.keys, is_locked)
             for j in range(locked.ranges.size()):
                 locks.Set(locked.ranges[j], is_locked)
         return 0

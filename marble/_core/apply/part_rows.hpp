@@ -20,7 +20,7 @@ namespace marble {
 constexpr size_t kBoundBytesMax = 256 << 10;  // BOUND_BYTES_MAX
 
 inline bool HasBounds(const arrow::DataType& type) {
-  return type.id() != arrow::Type::BOOL && type.id() != arrow::Type::FIXED_SIZE_BINARY && ForOrdered(type, false, [](auto) { return true; });
+  return type.id() != arrow::Type::BOOL && type.id() != arrow::Type::FIXED_SIZE_BINARY && HasOrderedValues(type);
 }
 
 // The rows of `part`, which was proposed for the schema version `table`. Fails if they break a rule of marble/model/schema.py.

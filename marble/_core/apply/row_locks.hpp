@@ -1,12 +1,13 @@
 // The keys and key ranges of one table that prepared distributed transactions have locked.
 //
-// Thread safety: owned by the applying thread.
+// Ownership: borrows each key for as long as it is locked. Thread safety: owned by the applying thread.
 // Invariant: no two transactions lock the same key, so one set serves them all.
 #pragma once
 
 #include <algorithm>
-#include <set>
 #include <string>
+#include <string_view>
+#include <unordered_set>
 #include <vector>
 
 #include "lsm/small_scan.hpp"
@@ -15,10 +16,15 @@ namespace marble {
 
 class RowLocks {
  public:
-  bool empty() const { return keys_.empty() && ranges_.empty(); }
+  bool empty() const { return keys_.empty() && unhashed_.empty() && ranges_.empty(); }
 
   void Clear() noexcept { *this = {}; }
-  void Set(const std::string& key, bool locked) { locked ? (void)keys_.insert(key) : (void)keys_.erase(key); }
+  void Set(const std::vector<std::string>& keys, bool locked) {
+    if (locked) return unhashed_.push_back(&keys);
+    if (!unhashed_.empty() && unhashed_.back() == &keys) return unhashed_.pop_back();
+    Hash();
+    for (const std::string& key : keys) keys_.erase(key);
+  }
   void Set(const KeyRange& range, bool locked) {
     if (locked) return ranges_.push_back(range);
     const auto found = std::ranges::find_if(ranges_, [&](const KeyRange& each) { return each.lower == range.lower && each.upper == range.upper; });
@@ -26,6 +32,7 @@ class RowLocks {
   }
 
   bool Conflicts(const KeyColumn& keys) const {
+    Hash();
     for (int64_t row = 0; row < keys.rows; ++row) {
       const std::string_view key = KeyBytes(keys, row);
       if (keys_.contains(key) || std::ranges::any_of(ranges_, [key](const KeyRange& each) { return each.Has(key); })) return true;
@@ -33,13 +40,20 @@ class RowLocks {
     return false;
   }
   bool Conflicts(const KeyRange& range) const {
+    Hash();
     const auto overlaps = [&](const KeyRange& each) { return (!each.upper || range.lower < *each.upper) && (!range.upper || each.lower < *range.upper); };
-    const auto next = keys_.lower_bound(range.lower);
-    return (next != keys_.end() && range.Has(*next)) || std::ranges::any_of(ranges_, overlaps);
+    return std::ranges::any_of(keys_, [&](std::string_view key) { return range.Has(key); }) || std::ranges::any_of(ranges_, overlaps);
   }
 
  private:
-  std::set<std::string, std::less<>> keys_;
+  // Only when another entry needs to know: a large transaction often has its table to itself.
+  void Hash() const {
+    for (const auto* keys : unhashed_) keys_.insert(keys->begin(), keys->end());
+    unhashed_.clear();
+  }
+
+  mutable std::vector<const std::vector<std::string>*> unhashed_;
+  mutable std::unordered_set<std::string_view> keys_;
   std::vector<KeyRange> ranges_;
 };
 

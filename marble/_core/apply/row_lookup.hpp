@@ -48,6 +48,7 @@ class RowLookup {
   Status ReadFiles(std::vector<int> columns, bool dated = false) {
     context_->ReleaseGil();
     ARROW_ASSIGN_OR_RAISE(const auto reader, target_.layers->reader);
+    if (missing_.size() == 1 && !dated) return ReadPoint(*reader);
     if (table_.expiry.exists() && std::ranges::count(columns, table_.expiry.column) == 0) columns.push_back(table_.expiry.column);
     std::shared_ptr<RecordBatch> keys, values;
     std::shared_ptr<arrow::Array> found;
@@ -108,8 +109,39 @@ class RowLookup {
 
  private:
   void Set(size_t i, FoundRow found) {
-    const bool expires = found.exists() && table_.expiry.exists() && !(includes_own_ && found.source->IndexOf(found.row) == context_->index);
-    if (!expires || !Expiry::IsUpTo(*found.source->columns[static_cast<size_t>(table_.expiry.column)], found.row, expired_until_)) rows[i] = found;
+    if (!found.exists() || !HasExpired(found)) rows[i] = found;
+  }
+  bool HasExpired(FoundRow found) const {
+    if (!table_.expiry.exists() || (includes_own_ && found.source->IndexOf(found.row) == context_->index)) return false;
+    const auto column = static_cast<size_t>(table_.expiry.column);
+    if (!found.IsValid(column)) return false;
+    const bool narrow = table_.schema->fields()[column]->type()->id() == arrow::Type::DATE32;
+    return (narrow ? NumberAt<int32_t>(found.view(column), found.row) : NumberAt<int64_t>(found.view(column), found.row)) <= expired_until_;
+  }
+
+  // The reader's point look-up, which copies nothing. It gives no key columns, and may give only views of flat columns.
+  Status ReadPoint(const LsmReader& reader) {
+    const uint32_t position = missing_[read_++];
+    ARROW_RETURN_NOT_OK(reader.FindInFiles(std::string(KeyBytes(*part_.keys, wanted_[position])), &point_));
+    if (point_.source == nullptr) return Status::OK();
+    Source& source = *copies_.emplace_back(std::make_unique<Source>());
+    source.rows = 1;
+    source.views = point_.source->views;
+    source.columns.resize(source.views.size());
+    for (size_t column = 0; column < source.views.size(); ++column) {
+      const arrow::DataType& type = *table_.schema->fields()[column]->type();
+      const auto key = static_cast<size_t>(std::ranges::find(table_.key, static_cast<int>(column)) - table_.key.begin());
+      ColumnView& view = source.views[column];
+      if (key < table_.key.size()) {
+        view = ViewColumn(*(source.columns[column] = part_.key_columns[key]->Slice(wanted_[position], 1)));
+      } else if (HasOrderedValues(type)) {
+        view = {view.validity, view.values + point_.row * Stride(type), view.data, view.offset + point_.row};
+      } else {
+        view = ViewColumn(*(source.columns[column] = point_.source->columns[column]->Slice(point_.row, 1)));
+      }
+    }
+    Set(position, {&source, 0});
+    return Status::OK();
   }
 
   void FindIn(const State& state) {
@@ -158,6 +190,7 @@ class RowLookup {
   size_t step_ = kGetKeys;
   std::vector<std::unique_ptr<Source>> copies_;
   int64_t copied_bytes_ = 0;
+  PointHit point_;  // keeps the block of `ReadPoint` alive
 };
 
 }  // namespace marble

@@ -49,7 +49,7 @@ cdef extern from "apply/operations.hpp" namespace "marble" nogil:
 
     cdef cppclass CRowLocks "marble::RowLocks":
         void Clear() noexcept
-        void Set(const string& key, cbool locked) except +
+        void Set(const vector[string]& keys, cbool locked) except +
         void Set(const CKeyRange& keys, cbool locked) except +
 
     cdef cppclass CIndexedRows "marble::IndexedRows":

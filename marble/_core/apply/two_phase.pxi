@@ -89,7 +89,7 @@ cdef class PreparedTransaction:
 
     def describe(self):
         cdef Prepared* core = self.core.get()
-        locked = [(each.origin, each.keys, ranges_of(each.ranges)) for each in core.locked]
+        locked = [(core.locked[i].origin, core.locked[i].keys, ranges_of(core.locked[i].ranges)) for i in range(core.locked.size())]
         return core.coordinator, core.time_us, wrap_buffer(core.payload), locked
 
 

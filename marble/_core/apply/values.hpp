@@ -86,6 +86,10 @@ Answer ForOrdered(const arrow::DataType& type, Answer otherwise, Use use) {
   });
 }
 
+inline bool HasOrderedValues(const arrow::DataType& type) {
+  return ForOrdered(type, false, [](auto) { return true; });
+}
+
 // A sum of numbers of one column. Only the total has to fit the column. Floats are added in order as doubles, and rounded once.
 template <typename Number>
 class Total {

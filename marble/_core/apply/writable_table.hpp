@@ -229,10 +229,10 @@ class WritableTable {
     const bool alone = bytes > kCopiedBytesMax || ((deletes || has_deletes_) && rows.rows->num_rows() > kHashedRowsMax);
     if (!buffer_.empty() && (alone || buffered_bytes_ > kJoinBytesMax)) ARROW_RETURN_NOT_OK(Flush());
     run_ = {rows.index, run_.bytes + bytes};
-    buffered_bytes_ += bytes;
+    buffered_bytes_ += alone ? kJoinBytesMax + 1 : bytes;  // It is flushed as late as possible, since it may be rolled back.
     has_deletes_ |= deletes;
     buffer_.push_back(std::make_unique<Batch>(Batch{std::move(rows), std::move(keys), deletes}));
-    return alone ? Flush() : arrow::Status::OK();
+    return arrow::Status::OK();
   }
 
   void Truncate(size_t batches) noexcept {
