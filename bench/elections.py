@@ -18,13 +18,18 @@ from __future__ import annotations
 import argparse
 import heapq
 import random
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import count, product
+from pathlib import Path
 
-from marble.raft.core import MemoryStorage, Raft, RaftConfig
+from marble.raft.core import MemoryStorage, RaftConfig
 from marble.raft.messages import Message
 from marble.types import Role
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+from raft.driven import Raft
 
 ELECTION_TICKS = 15
 HEARTBEAT_TICKS = 3

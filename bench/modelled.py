@@ -62,7 +62,7 @@ class ModelledCluster(Simulation):
             apply_us=20,
             late_turns=0,
             one_by_one=0,
-            lending=0,
+            streams=0,
             memory_bytes_max=1 << 30,
         )
         super().__init__(plan, 1)

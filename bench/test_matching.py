@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from marble._core.raft import EntrySpan, TermIndex
+from marble._core.replication import EntrySpan, TermIndex
 
 COUNTS = [64, 10_000]
 

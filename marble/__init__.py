@@ -4,25 +4,25 @@ A write is a ``RecordBatch``; Raft orders it, a majority makes it durable, every
 `open` embeds a database in this process, `connect` reaches a cluster, `serve` does so in a worker that also runs one of its nodes, and
 `create_raft_server` runs a node. `marble.aio` has the first three for asyncio. What a name needs is loaded when it is first used.
 
-Its rooms from top to bottom. Imports only run downwards, and rooms in one line do not know each other (``tests/test_layering.py``)::
+Its packages from top to bottom. Imports only run downwards, and never within a line (``tests/test_layering.py``)::
 
-    commands                                the command `marble`
-    aio                                     databases for asyncio
-    server testing                          a node behind a port; the simulator
-    node                                    a running node in this process
-    backup                                  checkpoints, repositories, restore, verify
-    placement                               which nodes hold and lead which partitions
-    transport replica fast_path client web  Arrow Flight; one Raft group; the fast path of replication; a cluster from outside; pages
-    transport/port                          what comes in at the node's port
-    transport/link transport/stream         to a peer; a client's stream of writes
-    transport/wire                          what is said, to the byte
-    transport/security                      who may
-    raft logstore lsm database config       the pure core, the log, the tables' files, the tables' API, the configuration
-    sql                                     queries over datasets, by DuckDB
-    _core                                   native code, in Cython and C++
-    model runtime                           what tables and rows are; the seams to files, time, threads and logs
-    _core/threads                           native locks and queues
-    types errors memory                     words that all share
+    commands                           the command `marble`
+    aio                                asyncio
+    server testing                     a node behind a port; the simulator
+    node                               a running node in this process
+    backup                             checkpoints, repositories, restore, verify
+    placement                          which nodes hold and lead which partitions
+    transport replica client web       Flight; one Raft group; the client; HTTP pages
+    transport/port                     incoming connections
+    transport/link transport/stream    the link to a peer; a client's write stream
+    transport/wire                     message formats
+    transport/security                 authentication and access rights
+    raft logstore lsm database config  elections, log, table files, table API, configuration
+    sql                                queries over datasets, by DuckDB
+    _core                              native code, in Cython and C++
+    model runtime                      tables and rows; files, time, threads and logging
+    _core/threads                      native locks and queues
+    types errors memory                shared types
 """
 
 import importlib as _importlib

@@ -20,7 +20,7 @@ ROOMS = (
     "transport/wire",
     "transport/link transport/stream",
     "transport/port",
-    "transport replica fast_path client web",
+    "transport replica client web",
     "placement",
     "backup",
     "node",
@@ -39,7 +39,7 @@ PATHS = {
 }
 
 PURE = {"__future__", "bisect", "collections", "collections.abc", "dataclasses", "enum", "itertools", "typing"} | {
-    "marble.types", "marble.errors", "marble._core.raft"
+    "marble.types", "marble.errors", "marble._core.replication"
 }  # fmt: skip
 """All that the Raft core may import: no time, no chance, no files, no threads, no Arrow."""
 
@@ -95,7 +95,9 @@ def test_no_module_imports_itself_in_a_circle() -> None:
 def test_decisions_are_pure_and_kernels_compute() -> None:
     raft = {used for name, all_used in MODULES.items() if room_of(name) == "raft" for used in all_used}
     assert {used for used in raft - PURE if room_of(used) != "raft"} == set()
-    core = {used for name in ("rows", "lsm", "raft", "apply") for used in MODULES[f"marble._core.{name}"]}
+    core = {
+        used for name in ("rows", "lsm", "raft", "apply", "replication") for used in MODULES[f"marble._core.{name}"]
+    }
     assert {used for used in core if re.fullmatch(WORLD, used)} == set()
 
 

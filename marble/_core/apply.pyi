@@ -27,18 +27,13 @@ class CapturedSessions:
 class SessionTable:
     """The sessions of one group, with the limits that `marble.model.sessions` has when it is created.
 
-    One thread at a time changes it. Any thread may call `len`, `roomy`, `last_sequence` and `used_us`.
+    One thread at a time changes it. Any thread may call `len` and `used_us`.
     """
 
     def __len__(self) -> int: ...
     @property
     def cost(self) -> int:
         """What all sessions count against `ANSWERS_MAX`."""
-    @property
-    def roomy(self) -> bool:
-        """Whether no session will be evicted soon."""
-    def last_sequence(self, session_id: int) -> int:
-        """The highest sequence of this session; 0 if it has none, or does not exist."""
     def used_us(self, session_id: int, time_us: int) -> int | None:
         """When this session was last used; None if it does not exist, or has expired by `time_us`."""
     def open(self, session_id: int, time_us: int) -> Result:

@@ -720,6 +720,3 @@ def read_step(payload: pa.Buffer) -> tuple[int, int, int, list[int], list[int], 
 
 def tables_of_parts(kind: int, payload: pa.Buffer, find: Callable[[int], PlainTable | None]) -> set[int] | None:
     """The tables of a transaction whose parts are right for them. None: others are to look at it."""
-
-def is_certain(kind: int, table: int, payload: pa.Buffer, find: Callable[[int], PlainTable | None]) -> bool:
-    """Whether applying such an entry cannot fail, as the fast path judges it: for the simulator."""

@@ -19,8 +19,11 @@ cdef extern from "raft/entry_columns.hpp" namespace "marble" nogil:
         @staticmethod
         Entries Of(const CRecordBatch& batch)
         Entries Slice(int64_t first, int64_t count)
+        int64_t size(int64_t row)
+        int64_t payload_bytes()
 
     cdef cppclass OwnedEntries(Entries):
+        OwnedEntries(shared_ptr[CRecordBatch] batch)
         shared_ptr[CRecordBatch] Batch()
         shared_ptr[CBuffer] Payload(int64_t row) except +
 

@@ -46,7 +46,6 @@ cdef extern from "rows/plain_table.hpp" namespace "marble" nogil:
         cbool stamped
     cdef enum class MergeOperator(uint8_t):
         kNone
-    cdef cppclass CFormerColumns "marble::FormerColumns"
     cdef cppclass CPlainTable "marble::PlainTable":
         uint32_t id
         uint8_t kind
@@ -57,14 +56,8 @@ cdef extern from "rows/plain_table.hpp" namespace "marble" nogil:
         CExpiry expiry
         vector[MergeOperator] operators
         shared_ptr[CRecordBatch] lacking
-        shared_ptr[CFormerColumns] former
-        int64_t certain_rows_max
-        cbool Fits(const CRecordBatch& rows)
-    cdef cppclass CFormerColumns "marble::FormerColumns":
-        CPlainTable table
-        vector[int] places
-        shared_ptr[CRecordBatch] defaults
         int64_t rows_max
+        cbool Fits(const CRecordBatch& rows)
 
 
 cdef class PlainTable:

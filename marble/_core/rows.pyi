@@ -293,13 +293,10 @@ class PlainTable:
         rows are stamped.
     operators
         Where there are some, the merge operator of each column: its place in `MERGE_OPERATORS`, counted from 1; 0: none.
-    certain_rows_max
-        See `marble._core.plain.certain_rows_max`.
     lacking
         One row of the columns that a writer may leave out.
-    former
-        If a leader is given rows in former columns: the table as it was, what `marble.model.alteration.mapping` gives for the two, and
-        how many rows it takes so at a time.
+    rows_max
+        The most rows that one write may have.
     """
 
     def __new__(
@@ -314,8 +311,7 @@ class PlainTable:
         expiry: tuple[int, int, int, bool] | None = None,
         operators: Sequence[int] = (),
         lacking: pa.RecordBatch | None = None,
-        former: tuple[PlainTable, Sequence[int], pa.RecordBatch, int] | None = None,
-        certain_rows_max: int | None = None,
+        rows_max: int | None = None,
     ) -> Self: ...
     def writes_per_entry(self, rows: pa.RecordBatch, lengths: Sequence[int]) -> list[int]:
         """How many writes go into each entry; see ``entry_keys.hpp``. `lengths`: how many of `rows` each write has."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from marble.config.values import check_bool, check_int, shown
+from marble.config.values import check_int, shown
 from marble.errors import UsageError
 
 _MIB: Final = 2**20
@@ -64,8 +64,6 @@ class TransportConfig:
     ucx_spin_us
         How long whoever waits for a message over UCX asks for it again and again before he sleeps. It comes sooner, and each stream
         in use takes up to a whole processor.
-    native_replication
-        Whether small writes take the fast path: native threads, while leader and members stay. Off is for diagnosis.
 
     Raises
     ------
@@ -82,7 +80,6 @@ class TransportConfig:
     sockets: str = "auto"
     ucx: str = "off"
     ucx_spin_us: int = 0
-    native_replication: bool = True
 
     def __post_init__(self) -> None:
         if not isinstance(self.profile, str) or self.profile not in PROFILES:
@@ -98,7 +95,6 @@ class TransportConfig:
             )
         if not isinstance(self.ucx, str) or self.ucx not in UCX:
             raise UsageError(f"[cluster.transport] ucx must be one of {', '.join(UCX)}, not {shown(self.ucx)}")
-        check_bool("[cluster.transport] native_replication", self.native_replication)
         for name, value in PROFILES[self.profile].items():
             if getattr(self, name) is None:
                 object.__setattr__(self, name, value)

@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections.abc import Iterator, Mapping, Sequence
 
 import pyarrow as pa
@@ -52,9 +51,6 @@ REST_SHARE = 4
 
 PAUSE_FREE_SEGMENTS = 16
 """With less free space on the disk, spares go as soon as little is written: writes may wait for that space."""
-
-LATE_WRITE_S = 30.0
-"""After so long a thread that was to write entries has not been held up: it never will."""
 
 
 class Log:
@@ -250,28 +246,6 @@ class Log:
                 pending = extents.add(first, first + entries.num_rows, runs, entries)
                 self._queue.append((extents, pending))
 
-    def extend(self, group: int, entries: pa.RecordBatch) -> None:
-        """Take over `entries`, which follow on those of `group` and which `appender` writes, or has written."""
-        with self._lock:
-            self._check_writable()
-            extents = self._readable(group) or self._extents.setdefault(group, Extents())
-            first, first_term, last_term, _, _ = check_entries(entries, group)
-            end = first + entries.num_rows
-            known = extents.last_index + 1
-            check(first <= known, f"entries from {first} on would leave a gap behind {known - 1} in group {group}")
-            if known < end:
-                rows = entries.slice(known - first)
-                extents.add(known, end, term_runs(rows, known, max(first_term, extents.last_term), last_term), rows)
-
-    def reclaim(self, group: int, given: int, last: int = INDEX_MAX) -> None:
-        """`appender` does not write what follows on entry `given` of `group`, up to `last`: it is for the next `sync`."""
-        with self._lock:
-            self._written.index(group)
-            extents = self._extents.setdefault(group, Extents())
-            if given > extents.on_disk.last_index:
-                self._written.late[group] = given
-            self._queue += [(extents, pending) for pending in extents.pending if given < pending.first <= last]
-
     def roll(self, bytes_min: int = 0, *, full: int | None = None) -> None:
         """Start a new segment, unless the current one has at most `bytes_min` bytes or next to nothing.
 
@@ -356,13 +330,15 @@ class Log:
             The disk failed, now or earlier. The log is of no use any more; what was appended since the last sync may
             or may not come back when it is opened again.
         """
-        deadline = None
-        while not self._sync():
-            # Without a lock: whoever is to write may need another segment first.
-            deadline = deadline or time.monotonic() + LATE_WRITE_S
-            if time.monotonic() > deadline:
-                self.appender.fail("entries that were on their way to the disk did not arrive")
-            self.appender.wait_for_written(deadline - time.monotonic())
+        with self._sync_lock, self._exclusive():
+            with self._lock:
+                self._check_writable()
+                if not self._states and not self._starts and not self._queue:
+                    return
+                write = PendingWrite(self._extents, self._states, self._starts, self._queue)
+                self._states, self._starts, self._queue = {}, set(), []
+            with self._failing("written"):
+                self._persist(write)
 
     def sync_commits(self) -> None:
         """As `sync`. If only commit indexes are waiting, they join `appender`'s group commit.
@@ -378,7 +354,7 @@ class Log:
         with self._lock:
             self._check_writable()
             states = dict(self._states)
-            others = self._written.late or self._starts or self._queue or any(map(self._has_new_vote, states))
+            others = self._starts or self._queue or any(map(self._has_new_vote, states))
             if others or self._unrepaired is not None:
                 return False
         with self._failing("written"):
@@ -393,21 +369,6 @@ class Log:
     def _has_new_vote(self, group: int) -> bool:
         state, durable = self._states[group], self._extents[group].on_disk.hard_state
         return (state.term, state.vote) != (durable.term, durable.vote)
-
-    def _sync(self) -> bool:
-        """As `sync`; False if something must be written before by others."""
-        with self._sync_lock, self._exclusive():
-            with self._lock:
-                self._check_writable()
-                if self._written.late:
-                    return False
-                if not self._states and not self._starts and not self._queue:
-                    return True
-                write = PendingWrite(self._extents, self._states, self._starts, self._queue)
-                self._states, self._starts, self._queue = {}, set(), []
-            with self._failing("written"):
-                self._persist(write)
-        return True
 
     def close(self) -> None:
         """Sync what is waiting, unless the log has failed, and give the files back. Idempotent.
@@ -570,7 +531,7 @@ class Log:
         with self._sync_lock, self._exclusive():
             with self._lock:
                 self._check_writable()
-                rewrites = [] if self._written.late else [each for each in rewrites if each.is_current]
+                rewrites = [each for each in rewrites if each.is_current]
             if rewrites:
                 with self._failing("written"):
                     written = self._write({}, [], [(each.rows, 0, each.rows.num_rows) for each in rewrites])
@@ -717,10 +678,7 @@ class Log:
 
     def _readable(self, group: int) -> Extents | None:
         """The index of `group`, with everything that `appender` has written of it. Under ``_lock``."""
-        extents = self._extents.get(group)
-        # Pending entries are the end of the group's log, and are read from memory.
-        if extents is None or not (extents.pending or group in self._written.late):
-            self._written.index(group)
+        self._written.index(group)
         return self._extents.get(group)
 
     def _find(self, group: int, index: int, end: int) -> EntryLocation | pa.RecordBatch:

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from marble._core.raft import EntrySpan, TermIndex, frame_runs, membership_changes, terms_and_sizes
+from marble._core.raft import frame_runs, membership_changes, terms_and_sizes
+from marble._core.replication import EntrySpan, TermIndex
 from marble.errors import CorruptionError, InvariantError, ProtocolError, check
 from marble.logstore.extents import EntryLocation, Extents, LogStart, term_runs
 from marble.logstore.scan import Scan, ScannedFrame

@@ -23,16 +23,9 @@ class _Frame(NamedTuple):
 
 
 class WrittenFrames:
-    """Not thread-safe: the log's lock guards it.
-
-    Attributes
-    ----------
-    late
-        By group, the last entry that was still being written when `Log.reclaim` took the group back. Those frames precede the log's own.
-    """
+    """Not thread-safe: the log's lock guards it."""
 
     def __init__(self, appender: FrameAppender, extents: dict[int, Extents], cache: FrameCache) -> None:
-        self.late: dict[int, int] = {}
         self._appender = appender
         self._extents = extents
         self._cache = cache
@@ -57,10 +50,7 @@ class WrittenFrames:
         while frames:
             where, first_term, last_term, data = frames[0]
             frame = _Frame(place := EntryLocation(*where), first_term, last_term, data)
-            if extents.pending or group in self.late:
-                self._settle_pending(group, extents, frame)
-            else:
-                _replace_from(extents, frame)
+            _replace_from(extents, frame)
             on_disk = extents.on_disk
             on_disk.last_index, on_disk.known = place.end - 1, True
             # What a snapshot has made superfluous stays until a sync has covered the snapshot's position.
@@ -68,20 +58,6 @@ class WrittenFrames:
             self._cache.remember(place.segment, place.offset, data, place.length)
             frames.popleft()
         del self._frames[group]
-
-    def _settle_pending(self, group: int, extents: Extents, frame: _Frame) -> None:
-        """The log has been told of these entries, or of some of them, by `Log.extend`."""
-        place, late = frame.place, group in self.late
-        if late and self.late[group] < place.end:
-            del self.late[group]
-        if not late and (known := extents.last_index + 1) < place.end:
-            rows = rows_of_frame(frame.data).slice(known - place.first)
-            extents.add(known, place.end, term_runs(rows, known, rows["term"][0].as_py(), frame.last_term), rows)
-        while extents.pending and (pending := extents.pending[0]).first < place.end:
-            row = pending.first - place.first
-            if late and (row < 0 or extents.term_at(pending.first) != rows_of_frame(frame.data)["term"][row].as_py()):
-                break  # Another leader's entries have replaced them from here on, and are written after them.
-            extents.settle(pending, place._replace(first=pending.first, end=min(pending.end, place.end), row=row))
 
 
 def _replace_from(extents: Extents, frame: _Frame) -> None:

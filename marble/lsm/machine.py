@@ -164,6 +164,11 @@ class TableMachine:
         return self._working.catalog.next_id == 1
 
     @property
+    def catalog_version(self) -> int:
+        """See `marble.model.machine.StateMachine`."""
+        return self.catalog.next_id
+
+    @property
     def table_count(self) -> int:
         """See `marble.model.machine.FeatureMachine`."""
         return len(self._working.catalog.by_name)
@@ -181,17 +186,8 @@ class TableMachine:
         """Sessions that are open."""
         return self._present().session_count
 
-    @property
-    def sessions_are_roomy(self) -> bool:
-        """Whether no session will have to go soon to make room for others."""
-        return self._working.sessions.roomy
-
-    def last_sequence(self, session: int) -> int:
-        """The highest number of a write in `session`, at least as of `applied_index` when it was asked before; 0: there is none."""
-        return self._working.sessions.last_sequence(session)
-
     def session_used_us(self, session: int) -> int | None:
-        """When `session` was last used, by the log's time, as of the same moment as `last_sequence`; None if there is none."""
+        """When `session` was last used, by the log's time; None if there is none."""
         return self._working.sessions.used_us(session, self._applier.time_us)
 
     @property
@@ -211,6 +207,11 @@ class TableMachine:
     def table(self, table: str | int) -> TableInfo:
         """The table with this name or id. Raises UsageError, with the nearest name, if there is none."""
         return self._present().catalog.get(table)
+
+    def unlocked_table(self, table: int) -> TableInfo:
+        """As `table`, without its row locks. Cheaper after each write: only Python changes the rest of the catalog."""
+        state = self._history.present
+        return (state.unlocked or state.catalog).get(table)
 
     def read(self, table: str | int, at_index: int | None = None) -> TableView:
         """One state of the table with this name or id.

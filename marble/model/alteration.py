@@ -265,18 +265,18 @@ def carried(rows: pa.RecordBatch, written: TableInfo, table: TableInfo) -> pa.Re
 
 def check_filled(count: int, written: TableInfo, table: TableInfo) -> None:
     """Raise UsageError if `count` rows are too many to be `carried`. For who proposes them: logs may have more, which were acknowledged."""
-    if count * filled_bytes(written, table) > FILLED_BYTES_MAX:
+    if count > filled_rows_max(written, table):
         raise UsageError(
             f"table {table.name!r}: columns that were added take more than {FILLED_BYTES_MAX >> 30} GiB in {count:,} rows that lack "
             "them: write fewer at a time"
         )
 
 
-def filled_bytes(written: TableInfo, table: TableInfo) -> int:
-    """How many bytes the columns of `table` that `written` lacks take in each row that is `carried`, at least."""
+def filled_rows_max(written: TableInfo, table: TableInfo) -> int:
+    """How many rows may be `carried` at once, by the bytes of the columns of `table` that `written` lacks."""
     known = {*column_numbers(written)}
     added = (field for number, field in zip(column_numbers(table), table.schema, strict=True) if number not in known)
-    return sum(_width(default_of(table, field)[0]) for field in added)
+    return FILLED_BYTES_MAX // max(1, sum(_width(default_of(table, field)[0]) for field in added))
 
 
 def _width(default: pa.Scalar) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
 
 import pyarrow as pa
 
@@ -141,6 +141,20 @@ class StateMachine(Protocol):
         Returns one Result for each row. A row whose content is wrong gives an error Result and changes nothing.
         An exception means that this replica cannot go on.
         """
+        ...
+
+    @property
+    def catalog_version(self) -> int:
+        """Grows when a table is created or altered."""
+        ...
+
+    @property
+    def applier(self) -> Any:
+        """A `marble._core.apply.Applier`: the part of `apply` that a committing thread runs without the GIL."""
+        ...
+
+    def notify(self) -> None:
+        """Wake the threads that wait for what `applier` has applied."""
         ...
 
     def capture(self) -> MachineState:

@@ -62,6 +62,7 @@ class ChangeCursor:
         self._is_new = request.kind is FetchKind.BEGIN
         self._resumed = bool(request.since) and not request.from_start
         since, last = request.since, machine.applied_index
+        machine.notify()  # The outcomes must reach `last`.
         if since is not None and since > last:
             raise UsageError(f"there is no entry {since} yet: the last one is {last}")
         if since is None and not request.snapshot:

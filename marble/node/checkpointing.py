@@ -42,7 +42,6 @@ def place_whole(node: Node, catalog: TableMachine, confirm: Callable[[int], None
         _check_held(node, places)
         for group in places:
             confirm(group)
-        node.catch_up_all()  # This node's own tables, too.
         try:
             return node.checkpoints.place(path, partial(_check_unchanged, node, catalog, places), until_us)
         except _PlacesChangedError:
@@ -53,7 +52,6 @@ def place_whole(node: Node, catalog: TableMachine, confirm: Callable[[int], None
 def place_as_it_is(node: Node, catalog: TableMachine, path: str | os.PathLike[str]) -> int:
     """The same with what this node has, whatever others have."""
     _check_held(node, _places(catalog))
-    node.catch_up_all()
     return node.checkpoints.place(path, until_us=0)
 
 

@@ -26,6 +26,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
 
+from marble._core.node import Replicators
 from marble._core.rows import GatheredWrites, PlainTable
 from marble._core.threads import Actions, Reminder, undisturbed
 from marble.errors import InvariantError, MarbleError, NotLeaderError, ProtocolError, UnavailableError, UsageError
@@ -34,7 +35,7 @@ from marble.lsm.machine import caches_of
 from marble.node.inbox import Inbox
 from marble.node.options import NodeOptions
 from marble.node.partition_groups import PartitionGroups, ended
-from marble.node.pending_requests import PendingRequests
+from marble.node.pending_requests import PendingRequests, disk_full
 from marble.replica.driver import Driver
 from marble.replica.futures import Offer, OfferStream, promise
 from marble.replica.groups import Groups, Write, sync
@@ -149,6 +150,8 @@ class Engine:
         """Set when `stop` was called."""
         self.partitions: PartitionGroups | None = None
         """Begins and ends groups. Set before `start`."""
+        self.replicators: Replicators | None = None
+        """Set before `start`."""
         self._options = options
         self._groups = groups
         self._requests = requests_by_group
@@ -166,8 +169,8 @@ class Engine:
         self._offering: set[int] = set()
         self._unsynced: list[Write] = []
         self._purge = False
-        self._lent = self._tell_log = False
-        """Whether entries were written without the log's knowledge; whether it is time that it heard of them."""
+        self._tell_log = False
+        """Whether the log is to record commit indexes, and to index what the replicators have written."""
         self._owing: set[int] = set()
         """Groups in which somebody waits."""
         self._last_work: list[tuple[Callable[[], bool], threading.Event]] = []
@@ -183,7 +186,6 @@ class Engine:
         _engines.add(self)
         name = options.node_id
         seconds = {
-            SyncJob: metrics.histogram("log_sync_seconds"),
             ApplyJob: metrics.histogram("apply_seconds"),
             WriteJob: metrics.histogram("flush_seconds"),
             CompactJob: metrics.histogram("compaction_seconds"),
@@ -323,9 +325,7 @@ class Engine:
 
     def _check_space(self) -> None:
         if self._log.lacks_space:
-            raise UnavailableError(
-                f"the disk of node {self._options.node_id} is full: free some space there, and writes go on by themselves"
-            )
+            raise disk_full(self._options.node_id)
 
     def release(self, nbytes: int) -> None:
         """So many bytes of what was offered wait no longer."""
@@ -365,7 +365,7 @@ class Engine:
             ) from None
 
     def looking(self, group: int) -> Callable[[], None]:
-        """To be called when whoever borrows the log of `group` has news."""
+        """Returns what other threads call to make the engine look at `group`."""
         if isinstance(self._inbox, Actions):
             return Reminder(self._inbox, group)
         return partial(self._inbox.put, partial(self._look, group))
@@ -443,8 +443,7 @@ class Engine:
                 logger.exception("the engine of node %d stops", own, extra=fields(node=own))
         finally:
             for driver in self._groups:
-                if driver.lending is not None:
-                    driver.lending.abandon()
+                driver.replicator.stop(self.gone())
             self._syncer.end()
             self._applier.end()
             self._filer.end()
@@ -484,7 +483,7 @@ class Engine:
                 self._purge |= self._log.rests(now)
                 # A group that has ended lets go of the log without a driver.
                 self._purge |= self._groups.log_is_long and self._ticks % self._options.election_ticks == 0
-                self._tell_log |= self._lent
+                self._tell_log |= self.replicators is not None and self.replicators.take_written()
                 self._ticks += 1
                 # Whether a node answers where it is looked for may have changed without any entry.
                 self._peers_stale |= self._ticks % self._options.election_ticks == 0
@@ -493,7 +492,7 @@ class Engine:
                         cache.expire_checks()
                 for group in [*self._owing]:
                     if self._requests[group].tick(now):
-                        self._groups.use_alone(group)
+                        self._groups.use(group)
                 if self.partitions is not None:
                     self.partitions.tick()
             for step, done in self._last_work:
@@ -551,15 +550,12 @@ class Engine:
         while busy:
             busy, writes = self._groups.begin()
             self._unsynced += writes
-            self._lent |= self._groups.take_extended()
             self._purge |= self._groups.take_purged()
             if (self._unsynced or self._purge or self._tell_log) and self._syncer.outstanding == 0:
                 busy |= self._sync()
-            self._groups.settle()
             for job in self._groups.take_applies(self._leaves_for_later):
                 if self._applier.quick and job.nbytes <= QUICK_APPLY_BYTES_MAX:
                     self._applier.run_here(job)
-                    self._groups.settle()
                     busy = True
                 else:
                     self._applier.put(job)
@@ -582,37 +578,36 @@ class Engine:
                 self._owing.add(driver.group)
             else:
                 self._owing.discard(driver.group)
-            if driver.applying is not None and (requests.owes or requests.watchers or driver.group == 0):
+            if driver.applying is not None and (requests.owes or driver.replicator.watchers or driver.group == 0):
                 self._applier.hurry(driver.applying)
             self._peers_stale |= outcome.members_changed or bool(outcome.events)
+            if outcome.applied_entries:
+                self._entries_applied.add(outcome.applied_entries)
+                self._bytes_applied.add(outcome.applied_bytes)
             if outcome.refused:
                 self._metrics.counter("messages_refused").add(outcome.refused)
         if self._peers_stale and (len(self._requests) <= FEW_GROUPS or self._peers_told != self._ticks):
             self._peers_stale, self._peers_told = False, self._ticks
             self._peers_changed()
-        if self.partitions is not None:
-            if self.partitions.look():
-                self._inbox.put(lambda: None)
-            self._groups.settle()
+        if self.partitions is not None and self.partitions.look():
+            self._inbox.put(lambda: None)
 
     def _leaves_for_later(self, driver: Driver) -> bool:
         """Whether what `driver` could apply is left to the next tick.
 
-        While a log is lent more is committed during each turn: no turn would end, and each entry would cost one.
+        Other threads commit more during each turn: no turn would end, and each entry would cost one.
         A group that sleeps has no next tick.
         """
         if driver.group not in self._caught_up or driver.raft.quiesced:
             self._caught_up.add(driver.group)
             return False
-        lent = driver.lending is not None and driver.lending.lent
-        requests = self._requests[driver.group]
-        return lent and driver.has_little_to_apply and not (requests.pending.any or requests.watchers)
+        awaited = self._requests[driver.group].owes or driver.replicator.watchers
+        return not awaited and driver.has_little_to_apply
 
     def _sync(self) -> bool:
         """Begin a sync. Returns whether it is done already."""
         job = SyncJob(self._log, self._unsynced, self._purge, self._tell_log)
-        if self._tell_log:
-            self._lent = self._tell_log = False
+        self._tell_log = False
         # Any sync may be the one that hangs. Only a node without peers has nothing better to do meanwhile.
         here = 0 in self._requests and self._requests[0].alone and self._syncer.quick
         here = here and not self._inbox.qsize() and not self._purge and self._log.has_space(FREE_BYTES_MIN)
@@ -631,9 +626,7 @@ class Engine:
         self._groups.persisted(job.writes)
 
     def _applied(self, job: MachineJob) -> None:
-        if isinstance(job, ApplyJob) and job.applied is not None:
-            self._entries_applied.add(len(job.applied.results))
-            self._bytes_applied.add(job.applied_bytes)
+        if isinstance(job, ApplyJob):
             # After a crash the former members would count again, of whom too few may be left to elect anybody.
             self._tell_log |= bool(job.memberships)
         self._groups.finish_apply(job)
@@ -659,7 +652,9 @@ class Engine:
     def _look(self, group: int) -> None:
         self._caught_up.discard(group)
         if group in self._groups:  # It may have ended since.
-            self._groups.use_alone(group)
+            self._groups.use(group).replicator.notification_taken()
+            if self._requests[group].take_queued(self._clock.monotonic()):
+                self._offering.add(group)
 
     def _offer(self, group: int, offer: Offer) -> None:
         requests = self._requests.get(group)
@@ -676,7 +671,7 @@ class Engine:
 
     def _propose(self, now: float) -> None:
         for group in sorted(self._offering):
-            self._groups.use_alone(group)
+            self._groups.use(group)
             if not self._requests[group].propose(now):
                 self._offering.discard(group)
 

@@ -70,6 +70,11 @@ class HeldOffers:
         same = seen is now or (seen is not None and now is not None and seen[0] is now[0] and seen[1:] == now[1:])
         return bool(self.waiting) and not same
 
+    @property
+    def has_locks(self) -> bool:
+        """Whether rows are locked, or will be by entries in flight."""
+        return self._now() is not None
+
     def _now(self) -> tuple[object, int, bool] | None:
         """None: nobody has to wait."""
         machine = self._machine

@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
 
+from marble._core.node import Replicators
 from marble._core.raft import Proposal, build_entries, entry_heads, payload_at
 from marble.errors import CorruptionError, UsageError
 from marble.logstore.log import Log
@@ -31,7 +32,6 @@ from marble.raft.messages import Message, MessageKind
 from marble.replica.driver import Driver
 from marble.replica.futures import Committed, Offer, promise
 from marble.replica.groups import Groups
-from marble.replica.lending import Lending
 from marble.runtime.env import Clock, Files, Random
 from marble.runtime.metrics import Metrics
 from marble.transport.wire.codec import Envelope
@@ -57,8 +57,10 @@ class HostedGroups:
         Has an offer proposed, as if a client had made it.
     release, left
         Told how many bytes of offers wait no longer; told which group has ended.
-    lender
-        Makes what lends the log of a group, if somebody borrows it.
+    replicators
+        Has the replicator of each group.
+    requests
+        An empty dictionary to be filled, if the engine needs it first.
     """
 
     def __init__(
@@ -76,9 +78,10 @@ class HostedGroups:
         offer: Callable[[int, Offer], None],
         release: Callable[[int], None],
         left: Callable[[int], None],
-        lender: Callable[[int], Callable[[Raft], Lending] | None] = lambda group: None,
+        replicators: Replicators,
+        requests: dict[int, PendingRequests] | None = None,
     ) -> None:
-        self.requests: dict[int, PendingRequests] = {}
+        self.requests = {} if requests is None else requests
         self.machines: dict[int, StateMachine] = {}
         self.stores: list[SnapshotStore] = []
         """The snapshots of all groups that run, and of those in `dropped`."""
@@ -95,7 +98,7 @@ class HostedGroups:
         self._offer = offer
         self._release = release
         self._left = left
-        self._lender = lender
+        self._replicators = replicators
         self._shared: tuple[PendingRequests, ...] = ()
         """Of the groups that all nodes have."""
         self._refusals: set[str] = set()
@@ -134,7 +137,7 @@ class HostedGroups:
             random=self._random,
             clocks=self._groups.clocks,
             pace=self._pace,
-            lend=self._lender(group),
+            replicator=self._replicators.get(group),
             settled=settled,
         )
         self._groups.add(driver)
@@ -149,6 +152,7 @@ class HostedGroups:
             self._metrics,
             self._groups.memory,
             dict if group < FIRST_GROUP else lambda: self.endpoints,
+            lambda: self._log.lacks_space,
         )
         if group not in self._alone and group < FIRST_GROUP:
             self._shared = (*self._shared, self.requests[group])
@@ -185,9 +189,7 @@ class HostedGroups:
         driver = self._groups.use(group)
         if dropped:
             requests.refusal = ended  # Who goes on writing would keep it from coming to rest, and lose his rows.
-        if driver.lending is not None and not driver.lending.finish():
-            return False
-        if not driver.at_rest or driver.has_ready():
+        if not driver.freeze():
             return False
         self._behind[group] = left_behind(driver.raft)
         machine = driver.machine
@@ -239,7 +241,7 @@ class HostedGroups:
         places = {change.node: known[change.node] for change in changes if change.node in known}
         future: Future[Committed] = promise()
         self._groups.use(group)
-        self.requests[group].change_membership(changes, places, Transition.AUTO, future, self._clock.monotonic())
+        self.requests[group].change_membership(changes, places, Transition.AUTO, future)
         future.add_done_callback(self._tell_refusal)
         return future
 

@@ -20,9 +20,7 @@ from typing import Any, Final, Literal, NamedTuple
 import pyarrow as pa
 
 from marble._core.lsm import BlockCache
-from marble._core.net import Replicator
 from marble._core.raft import Proposal
-from marble._core.rows import KeyCodec
 from marble.backup.checkpoint import is_backup
 from marble.backup.looking import looked_into
 from marble.config import HttpConfig
@@ -67,7 +65,6 @@ from marble.runtime.deadlines import left_s
 from marble.runtime.env import Files, SystemFiles
 from marble.runtime.memory_files import IN_MEMORY, MemoryFiles
 from marble.runtime.memory_shares import LOG_CACHE_BYTES_MAX, MEMORY_BYTES_MIN, MemoryShares
-from marble.runtime.settling import is_completing
 from marble.runtime.threads import set_aside
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind, Role
@@ -128,13 +125,12 @@ class _Group(NamedTuple):
     number: int
     machine: TableMachine
     replica: PendingRequests
-    replicator: Replicator | None
     transactions: LocalTransactions
 
     @staticmethod
     def at(node: Node, number: int, machine: TableMachine) -> _Group:
         replica = node.requests(number)
-        return _Group(number, machine, replica, node.replicator(number), LocalTransactions(node, replica, machine))
+        return _Group(number, machine, replica, LocalTransactions(node, replica, machine))
 
 
 class LocalBackend:
@@ -253,7 +249,8 @@ class LocalBackend:
         # Not a single change: it may be one of many, each for a partition, and the wait would hold the others up.
         if len(changes) > 1 and not (conditions or self.only_read):
             self._check_open()
-            if (made := self._group_of(changes[0].table.local).transactions.make(changes)) is not None:
+            timeout_s = left_s(self.node.options.propose_timeout_s + ANSWER_MARGIN_S)
+            if (made := self._group_of(changes[0].table.local).transactions.make(changes, timeout_s)) is not None:
                 return made
         return self.offer_change(changes, conditions)
 
@@ -359,11 +356,9 @@ class LocalBackend:
         looked up.
         """
         self._check_open()
-        group, machine, _, replicator, _ = self._group_of(table.local)
+        group, machine, _, _ = self._group_of(table.local)
         if consistency == "linearizable" and (at_index is None or at_index > machine.applied_index):
             self.confirm(group)
-        elif replicator is not None and replicator.answered > machine.applied_index:
-            self.node.catch_up(group)
         if consistency == "linearizable" and at_index is None:
             return read_settled(self.node, self.group, machine, table.id, keys)
         return machine.read(table.id, at_index)
@@ -374,38 +369,21 @@ class LocalBackend:
         # As `view` does, step by step: a call costs about as much as finding the row.
         if self._closed:
             self._check_open()
-        group, machine, replica, replicator, _ = self._group_of(True) if table.local else self._shared
+        group, machine, replica, _ = self._group_of(True) if table.local else self._shared
         if consistency == "linearizable" and not replica.alone:
             if self.node.is_behind(group):
                 return False  # Another node may have to answer.
-            index = self._read_index(group)
-        else:
-            index = 0 if replicator is None else replicator.answered
-        if index > machine.applied_index:
-            self.node.catch_up(group, self._last_write(replicator, table, key, index))
+            self.confirm(group)
         try:
             view = machine.read(table.id)
         except UsageError:
             return False  # Another node may know the table.
         if view.info.id != table.id:
-            # Writes in the present columns are noted under another id.
-            if index > view.index:
-                self.node.catch_up(group, index)
-                view = machine.read(table.id)
             names = tuple(view.info.schema.names)
         return False if view.info.held else view.get_row(names, key)
 
-    def _last_write(self, replicator: Replicator | None, table: TableInfo, key: tuple[object, ...], index: int) -> int:
-        """An entry after which this row is as after entry `index`. Any entry moves the time on, by which rows expire."""
-        self.node.decides_alone(self.group)  # Raises in a forked child, where the fast path may be locked for ever.
-        if replicator is None or table.options.ttl_column is not None or is_completing():
-            return index
-        encoded = KeyCodec(table.key_schema).encode_values(key)
-        return index if encoded is None else replicator.last_write(index, table.id, [encoded])
-
     def is_prompt(self, table: TableInfo, consistency: str) -> bool:
-        group = self._group_of(table.local)
-        return self.node.is_caught_up(group.number) and (consistency != "linearizable" or group.replica.alone)
+        return consistency != "linearizable" or self._group_of(table.local).replica.alone
 
     def count_rows(self, table: TableInfo, consistency: str) -> int | None:
         view = self.view(table, consistency)
@@ -547,7 +525,6 @@ class LocalBackend:
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         self._check_open()
         if self.node.options.cluster_id == EMBEDDED:
-            self.node.catch_up_all()
             return self.node.checkpoints.place(path)
         try:
             return place_whole(self.node, self.machine, self.confirm, path)
@@ -628,17 +605,10 @@ class LocalBackend:
     def confirm(self, group: int | None = None) -> None:
         """Wait until this node has applied what was committed anywhere when the call came."""
         group = self.group if group is None else group
-        if index := self._read_index(group):
-            self.node.catch_up(group, index)
-
-    def _read_index(self, group: int) -> int:
-        """The entry that must be applied for that."""
-        if self.node.decides_alone(group):
-            return self.node.answered(group)
-        if index := self.node.confirm_each([group], self.lease_reads).get(group):
-            return index
+        if self.node.decides_alone(group) or self.node.confirm_quickly(group, self.lease_reads):
+            return
         try:
-            return self.node.read_index(group, lease=self.lease_reads).result(
+            self.node.read_index(group, lease=self.lease_reads).result(
                 left_s(self.node.options.read_timeout_s + ANSWER_MARGIN_S)
             )
         except TimeoutError:
@@ -691,7 +661,7 @@ class DroppedPartition(PartitionBackend):
 
     def __init__(self, node: Node, machine: TableMachine, group: int) -> None:
         super().__init__(node, machine)  # The node stands in no such group any more: `replica` is that of group 0.
-        self.group, self._shared = group, self._shared._replace(number=group, replicator=None)
+        self.group, self._shared = group, self._shared._replace(number=group)
 
     def confirm(self, group: int | None = None) -> None:
         """Nothing more is committed anywhere."""

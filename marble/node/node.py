@@ -16,13 +16,12 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
-from marble._core.net import Replicator, confirm
+from marble._core.node import Replicator, confirm
 from marble._core.raft import Proposal
 from marble._core.rows import PlainTable
 from marble.backup.checkpoint import Checkpoints
 from marble.config import canonical_endpoint
 from marble.errors import InvariantError, UnavailableError, UsageError
-from marble.fast_path.replication import FastPathReplication, NearTransport
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.lsm.machine import TableMachine
@@ -40,6 +39,7 @@ from marble.node.options import NodeOptions
 from marble.node.partition_groups import PartitionGroups, ended
 from marble.node.peer_places import PeerPlaces
 from marble.node.pending_requests import PendingRequests
+from marble.node.replication import NearTransport, NodeReplication
 from marble.node.status import files_of, memory_of, sizes_of, standing_of, status_of, unapplied_of
 from marble.raft.core import Raft
 from marble.replica.catch_up import CatchUpBudget
@@ -48,7 +48,6 @@ from marble.replica.driver import Driver
 from marble.replica.futures import Committed, Offer, OfferStream, check_proposal, promise
 from marble.replica.groups import Groups, run_turn
 from marble.replica.identity import LOCK_FILE, PeerIncarnations, bind
-from marble.replica.lending import Lending
 from marble.replica.log_length import LogLength
 from marble.replica.memtable_memory import MemtableMemory
 from marble.runtime.deadlines import left_s
@@ -64,7 +63,7 @@ from marble.types import NO_NODE, RESTORE_GAP, Change, Members, Role, Transition
 
 logger = logging.getLogger("marble.raft")
 
-FAST_PATH_END_S: Final = 2.0
+STREAM_END_S: Final = 2.0
 """How long the end of a node waits for each of its streams of entries."""
 
 STALLED_S: Final = 1.0
@@ -157,7 +156,6 @@ class Node:
         self._random = random or SystemRandom()
         self._peers: dict[int, str] = {}
         self._places = PeerPlaces(options.endpoints, 2 * options.election_ticks * options.tick_ms / 1000)
-        self._watch_lock = threading.Lock()
         self._resources = contextlib.ExitStack()
         with starting(options.node_id), contextlib.ExitStack() as stack:
             files.make_directory("")
@@ -177,14 +175,14 @@ class Node:
             self._clocks = NodeClocks(options.node_id, self._clock.wall_us, self._now_us)
             self._groups = self._new_groups()
             closing = threading.Event()
-            self._hosted = self._host(closing)
-            self._requests = self._hosted.requests
+            self._requests: dict[int, PendingRequests] = {}
             self._engine: Engine = Engine(
                 options, self._groups, self._requests, self._log, self._clock, self.metrics, self._set_peers, closing
             )
             check_log(self._log.report, len(options.endpoints) > 1)
-            self.fast_path = self._replicate_natively(transport, stack)
-            """What takes the streams of `marble.transport.wire.codec.Lane.FAST_PATH`, if this node does."""
+            self.replication = self._replicate(transport, stack)
+            """Takes the streams of `marble.transport.wire.codec.Lane.FAST_PATH`."""
+            self._hosted = self._host(closing)
             for group, machine in sorted(given.items()):
                 self._hosted.add(group, machine, Members((options.node_id,)) if group in self._alone else genesis)
             check_log(
@@ -233,7 +231,8 @@ class Node:
             offer=lambda group, offer: self._engine.offer_own(group, offer),
             release=lambda nbytes: self._engine.release(nbytes),
             left=lambda group: self._engine.leave(group),
-            lender=self._lender,
+            replicators=self.replication.replicators,
+            requests=self._requests,
         )
 
     # -- what callers see ------------------------------------------------------------------------------------------
@@ -319,6 +318,7 @@ class Node:
             if requests.driver.group not in self._alone and requests.driver.group < FIRST_GROUP:
                 warn_of_configuration(self.options, requests.driver.group, requests.members, requests.driver.endpoints)
         self._set_peers()
+        self.replication.start()
         self._engine.start()
 
     def hand_over(self, timeout_s: float) -> bool:
@@ -434,25 +434,23 @@ class Node:
         return future
 
     def confirm_quickly(self, group: int = GROUP, lease: bool = False) -> bool:
-        """As waiting for `read_index`, by the fast path, which leaves the core alone and the group asleep. False: it cannot."""
-        index = self.confirm_each([group], lease).get(group)
-        if index:
-            self.catch_up(group, index)
-        return bool(index)
+        """As waiting for `read_index`, on the caller's thread. False if that took too long, or the leader changed."""
+        return bool(self.confirm_each([group], lease))
 
     def confirm_each(self, groups: Sequence[int], lease: bool = False) -> dict[int, int]:
-        """Of those `groups` whose reads the fast path confirms, all in one go, the entries that these must see applied."""
-        if self.fast_path is None or is_completing():
+        """As `confirm_quickly` for all `groups` at once. Returns those that are confirmed, with the index that they applied."""
+        self._engine.check_running()
+        if is_completing():
             return {}
         asked = {}
         for group in groups:
             leader, replicator = self.requests(group).leader, self.replicator(group)
             leads = leader == self.options.node_id
             # A lease is the core's, and spares the question.
-            if replicator is not None and leader != NO_NODE and not (leads and lease):
+            if leader != NO_NODE and not (leads and lease):
                 asked[group] = replicator
                 if not leads:
-                    self.fast_path.ask_at(leader)
+                    self.replication.ask_at(leader)
         indexes = confirm(asked.values(), left_s(self.options.quick_read_s)) if asked else []
         return {group: index for group, index in zip(asked, indexes, strict=True) if index}
 
@@ -476,47 +474,26 @@ class Node:
     @contextlib.contextmanager
     def attentive(self, group: int = GROUP) -> Iterator[None]:
         """Have what is committed in `group` applied at once here, and not with the next tick, while this is entered."""
-        replicator, requests = self.replicator(group), self._requests.get(group)
-        if replicator is None or requests is None:
-            yield
-            return
-
-        def watch(by: int) -> None:
-            with self._watch_lock:
-                requests.watchers += by
-                replicator.watch(by)
-
-        watch(1)
+        replicator = self.replicator(group)
+        replicator.watch(1)
         try:
             self._engine.looking(group)()  # for what was committed before
             yield
         finally:
-            watch(-1)
+            if not self.is_elsewhere:
+                replicator.watch(-1)
 
-    def replicator(self, group: int = GROUP) -> Replicator | None:
-        """What replicates `group` without Python, if anything does."""
-        return None if self.fast_path is None else self.fast_path.replicator(group)
-
-    def answered(self, group: int = GROUP) -> int:
-        """Up to which entry this node has itself answered clients of `group`, perhaps before it applied that."""
-        replicator = self.replicator(group)
-        return 0 if replicator is None else replicator.answered
-
-    def is_caught_up(self, group: int = GROUP) -> bool:
-        """Whether this node has applied what it has `answered`."""
-        machine = self.machines.get(group)
-        return machine is None or self.answered(group) <= machine.applied_index
+    def replicator(self, group: int = GROUP) -> Replicator:
+        """The replicator of `group`, whether or not that runs here."""
+        return self.replication.replicators.get(group)
 
     def is_behind(self, group: int) -> bool:
         """Whether `group` has a `Raft.backlog` here. A hint, for any thread: the engine is not asked."""
         requests = self._requests.get(group)
         return requests is not None and requests.driver.raft.backlog > 0
 
-    def catch_up(self, group: int = GROUP, index: int | None = None) -> None:
-        """Wait until `is_caught_up`, or entry `index` is applied here. Raises UnavailableError if it can't in time."""
-        if index is None and self.is_caught_up(group):
-            return
-        needed = self.answered(group) if index is None else index
+    def catch_up(self, group: int, needed: int) -> None:
+        """Wait until entry `needed` of `group` is applied here. Raises UnavailableError if that takes too long."""
         if is_completing() and (machine := self.machines.get(group)) is not None and machine.applied_index < needed:
             self._engine.apply_for_callback(group, lambda: machine.applied_index >= needed)
         if (later := self.applying(group, needed)) is not None:
@@ -535,11 +512,6 @@ class Node:
         """As `catch_up`, with all entries that are here now, committed or not."""
         last = self._engine.answer(self.call(lambda raft: raft.last_index, group), self.options.read_timeout_s)
         self.catch_up(group, last)
-
-    def catch_up_all(self) -> None:
-        """As `catch_up`, for all groups: what is copied of this node's files then has all that it has answered."""
-        for group in [*self.machines]:
-            self.catch_up(group)
 
     def change_membership(
         self,
@@ -568,7 +540,7 @@ class Node:
                 canonical_endpoint(endpoint)
 
         def change() -> None:
-            requests.change_membership(changes, places, transition, future, self._clock.monotonic())
+            requests.change_membership(changes, places, transition, future)
 
         self._post(group, change, future)
         return future
@@ -593,8 +565,6 @@ class Node:
         """Take a snapshot now, and purge the log behind it; the future ends with its index, or with UnavailableError."""
         future: Future[int] = promise()
         requests = self.requests(group)
-        self.catch_up(group)
-
         self._post(group, lambda: requests.snapshot(future), future)
         return future
 
@@ -721,14 +691,13 @@ class Node:
             raise ended()
         return self._groups.use(group)
 
-    def _replicate_natively(self, transport: object, stack: contextlib.ExitStack) -> FastPathReplication | None:
+    def _replicate(self, transport: object, stack: contextlib.ExitStack) -> NodeReplication:
         near = transport if isinstance(transport, NearTransport) else None
-        if not self.options.native_replication or (transport is not None and near is None):
-            return None
-        fast_path = FastPathReplication(near, self.options.node_id, self._log, self._engine)
-        stack.callback(fast_path.stop, FAST_PATH_END_S)
-        self.metrics.add_source(lambda: fast_path.count(self.metrics))
-        return fast_path
+        replication = NodeReplication(near, self.options.node_id, self._log, self._engine)
+        self._engine.replicators = replication.replicators
+        stack.callback(replication.stop, STREAM_END_S)
+        self.metrics.add_source(lambda: replication.count(self.metrics))
+        return replication
 
     def _post(self, group: int, act: Callable[[], None], future: Future[Any]) -> None:
         """Have `act` give something to `group` on the engine thread; `future` hears of it if that cannot be."""
@@ -742,20 +711,6 @@ class Node:
 
         self._engine.post(run, future)
 
-    def _lender(self, group: int) -> Callable[[Raft], Lending] | None:
-        replicator, requests = self.replicator(group), self._requests
-        if replicator is None:
-            return None
-        return lambda raft: Lending(
-            group,
-            raft,
-            self._log,
-            replicator,
-            self.options.append_bytes_max,
-            lambda: requests[group].accepts_writes() and not self._log.lacks_space,
-            lambda indexes, term: requests[group].take_over(indexes, term),
-        )
-
     # -- for the parts below -----------------------------------------------------------------------------------------
 
     def _now_us(self) -> int:
@@ -766,13 +721,12 @@ class Node:
 
     def _set_peers(self) -> None:
         """Tell the transport whom to talk to, if that is news."""
-        if self.fast_path is not None:
-            own = {self.options.node_id}
-            self.fast_path.lead(
-                (group, set(requests.members.all) - own)
-                for group, requests in self._requests.items()
-                if requests.leading_term
-            )
+        own = {self.options.node_id}
+        self.replication.lead(
+            (group, set(requests.members.all) - own)
+            for group, requests in self._requests.items()
+            if requests.leading_term
+        )
         peers: dict[int, str] = {}
         for driver in reversed([*self._groups]):  # What group 0 says of a node counts most.
             peers.update(driver.peers)
@@ -782,8 +736,7 @@ class Node:
         if peers == self._peers or self._transport is None:
             return
         self._peers = peers
-        if self.fast_path is not None:
-            self.fast_path.keep_asking(peers)
+        self.replication.keep_asking(peers)
         try:
             self._transport.set_peers(peers)
         except UsageError:

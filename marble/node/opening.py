@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 
-from marble._core.raft import TermIndex
+from marble._core.node import Replicator
+from marble._core.replication import TermIndex
 from marble.backup.checkpoint import is_backup
 from marble.errors import CorruptionError, UsageError
 from marble.logstore.log import Log
@@ -19,7 +20,6 @@ from marble.raft.core import Raft, RaftConfig
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
 from marble.replica.identity import IDENTITY_FILE
-from marble.replica.lending import Lending
 from marble.replica.recovery import recover
 from marble.replica.snapshot_policy import SnapshotPolicy
 from marble.runtime.env import Files, Random
@@ -73,7 +73,7 @@ def open_driver(
     random: Random,
     clocks: NodeClocks | None,
     pace: Pace | None,
-    lend: Callable[[Raft], Lending] | None = None,
+    replicator: Replicator,
     settled: bool = False,
 ) -> Driver:
     """Put what snapshots and the log hold of `group` into `machine`, and make the driver that goes on from there.
@@ -84,8 +84,8 @@ def open_driver(
         What the log has of the group.
     genesis
         Who takes part before the first entry.
-    post, lend
-        Takes the messages for a peer. Makes what lends the log of this core, if somebody borrows it.
+    post
+        Takes the messages for a peer.
     settled
         Whether this process has synced the directories of snapshots and tables.
     """
@@ -120,7 +120,7 @@ def open_driver(
         patience_ticks=options.election_ticks,
         window_bytes_max=options.snapshot_window_bytes_max,
     )
-    raft = Raft(config, recovered.state)
+    raft = Raft(config, recovered.state, replicator)
     return Driver(
         group,
         raft,
@@ -134,7 +134,6 @@ def open_driver(
         clocks=clocks,
         pace=pace,
         scrub_ticks=round(options.scrub_interval_s * 1000 / options.tick_ms),
-        lending=None if lend is None else lend(raft),
     )
 
 

@@ -96,8 +96,6 @@ class NodeOptions:
     """Of several nodes that could lead, the one with the highest does (`marble.raft.config.RaftConfig`)."""
     lease_reads: bool = False
     """The leader may answer reads from a lease, without asking a majority: rests on clocks that drift less than 1 %."""
-    native_replication: bool = True
-    """While nothing changes, entries are replicated without Python (`marble.fast_path`)."""
     quiesce_ticks: int = 0
     """A group that had nothing to do for so long sleeps. 0: never."""
     replicas: int = REPLICAS
@@ -191,7 +189,6 @@ def options_of(
         priority=priority,
         decide_timeout_s=max(DECIDE_TIMEOUT_S, timeout_s),
         lease_reads=config.lease_reads,
-        native_replication=config.transport.native_replication,
         replicas=config.replicas,
         range_bytes_max=config.range_bytes_max,
         join=join,

@@ -32,6 +32,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 
 from marble._core.raft import Proposal
+from marble._core.replication import Progress
 from marble.errors import UnavailableError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog
@@ -50,7 +51,6 @@ from marble.placement.plan import moves
 from marble.placement.range_splits import RangeSplits, SplitHost
 from marble.placement.watch import PartitionWatch, health_as_json
 from marble.raft.core import Raft
-from marble.raft.progress import Progress
 from marble.runtime.env import Files
 from marble.types import NO_NODE, Change, ChangeKind, EntryKind, Members, Role
 

@@ -17,7 +17,6 @@ from marble.lsm.view import TableView
 from marble.node.held_reads import holding
 from marble.node.node import Node
 from marble.runtime.settling import is_completing
-from marble.runtime.threads import wait_for_all
 
 
 def views_of(
@@ -50,10 +49,5 @@ def _ready(node: Node, groups: Collection[int], linearizable: bool, lease: bool)
     """Those of `groups` that have applied what a read must see."""
     if is_completing():
         return []
-    indexes = {group: node.answered(group) for group in groups if not linearizable or node.decides_alone(group)}
-    indexes |= node.confirm_each([group for group in groups if group not in indexes], lease)
-    behind = {group: later for group, index in indexes.items() if (later := node.applying(group, index)) is not None}
-    wait_for_all(behind.values(), node.options.quick_read_s)
-    return [
-        group for group in indexes if group not in behind or (behind[group].done() and not behind[group].exception())
-    ]
+    ready = {group for group in groups if not linearizable or node.decides_alone(group)}
+    return [*ready, *node.confirm_each([group for group in groups if group not in ready], lease)]

@@ -1,23 +1,23 @@
-"""Where the callers of one group stand: what they have offered and the core has not taken, and what they have been promised.
+"""The requests of one group that need the engine: writes that wait for admission, reads, transfers and snapshots.
 
-Rule 1: offers reach the core in the order in which they came. What the core has no room for waits, with all that came after
-it; refusing one and taking the next would leave a gap in somebody's stream.
+Invariant: offers enter the log in the order in which they came. One that must wait holds up all after it, because refusing
+it and taking the next would leave a gap in an ordered stream.
 
-The engine thread owns it; `role`, `leader`, `leading_term`, `alone`, `members` and `endpoints` may be read, and `claim` and
+The engine thread owns it. `role`, `leader`, `leading_term`, `alone`, `members` and `endpoints` may be read, and
 `wait_for_leader` called, on any thread.
 """
 
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Final
 
+from marble._core.node import QueuedWrite
+from marble._core.replication import Progress
 from marble._core.threads import Condition
-from marble.database.window import failed
 from marble.errors import LimitError, MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.lsm.held_keys import HELD
 from marble.lsm.machine import TableMachine
@@ -25,12 +25,10 @@ from marble.model.machine import StoredMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.model.refusals import DISK_STALLED
 from marble.node.held_offers import HeldOffers
-from marble.node.latency import LatencyTracker
 from marble.node.options import NodeOptions
 from marble.raft.messages import RoleChanged
-from marble.raft.progress import Progress, ProgressState
 from marble.replica.driver import Driver, Outcome
-from marble.replica.futures import Committed, Offer, PendingFutures, promise, stopped_before
+from marble.replica.futures import Committed, Offer, OfferStream, ReadFutures
 from marble.replica.memtable_memory import MemtableMemory
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
@@ -38,11 +36,12 @@ from marble.types import NO_NODE, Change, ChangeKind, EntryKind, Members, Role, 
 
 logger = logging.getLogger("marble.raft")
 
-UNAPPLIED_MAX: Final = 8192
-"""While more entries than this wait to be applied, writes take the way on which they wait, too."""
-
 CROWDED: Final = 3 / 4
-"""While tables take so much of the memory that they may have, too."""
+"""While tables take this share of their memory limit, all writes pass the engine's admission."""
+
+
+def disk_full(node: int) -> UnavailableError:
+    return UnavailableError(f"the disk of node {node} is full: free some space there, and writes go on by themselves")
 
 
 @dataclass(slots=True)
@@ -77,6 +76,8 @@ class PendingRequests:
         What the tables of all groups have in memory, if that has a limit.
     places
         Where the nodes of the cluster are, if they tell another group when they move.
+    lacks_space
+        Whether the disk is full.
     """
 
     def __init__(
@@ -89,11 +90,14 @@ class PendingRequests:
         metrics: Metrics | None = None,
         memory: MemtableMemory | None = None,
         places: Callable[[], Mapping[int, str]] = dict,
+        lacks_space: Callable[[], bool] = lambda: False,
     ) -> None:
         self.driver = driver
         self._memory = memory
-        self.pending = PendingFutures(
-            options.propose_timeout_s if options.decide_timeout_s is None else options.decide_timeout_s,
+        self._replicator = driver.replicator
+        self._lacks_space = lacks_space
+        self._decide_s = options.propose_timeout_s if options.decide_timeout_s is None else options.decide_timeout_s
+        self.pending = ReadFutures(
             options.read_timeout_s,
             lambda request, lease: driver.raft.read_index(request, now_us(), lease),
             ask_again_ticks=options.heartbeat_ticks,
@@ -106,8 +110,6 @@ class PendingRequests:
         """Whether nobody else takes part, and this node leads and has applied all that was committed before it did. Then what it
         has applied is all that was ever acknowledged: others who come to take part can commit nothing without it before a turn
         has ended in which they came, and with that this is False."""
-        self.watchers = 0
-        """How many wait for whatever is applied next."""
         self.refusal: Callable[[], UnavailableError] | None = None
         """Gives what all offers are answered with, once the group is to end."""
         self.members: Members = driver.raft.members
@@ -115,12 +117,12 @@ class PendingRequests:
         self._places = places
         self._options = options
         self._sole = self.members.all == (options.node_id,)
-        self._applied_term = 0
         self._release_bytes = release
         self._log_bytes = log_bytes
         self._now_us = now_us
         metrics = metrics or Metrics()
-        self._watch = LatencyTracker(metrics)
+        self._read_seconds = metrics.histogram("read_index_seconds")
+        self._reads_confirmed = metrics.counter("reads_confirmed")
         partition = driver.group >= FIRST_GROUP
         self._leaders = metrics.counter("partition_leader_changes") if partition else metrics.counter("leader_changes")
         self._stored = driver.machine if isinstance(driver.machine, StoredMachine) else None
@@ -128,10 +130,6 @@ class PendingRequests:
         self._held = HeldOffers(driver.machine, options.propose_timeout_s)
         self._has_steps = False
         """Whether an offer may be of a kind that not every member knows."""
-        self._left: dict[tuple[int, int, bool], list[Future[Committed]]] = {}
-        """Writes that were taken over or claimed, and not yet both: by index, term, and whether they were claimed."""
-        self._meeting = threading.RLock()
-        self._abandoned = False
         self._stalled_since: float | None = None
         self._handovers: list[_Handover] = []
         self._snapshots: list[tuple[int, Future[int]]] = []
@@ -150,21 +148,29 @@ class PendingRequests:
         self._offers.append(offer)
         self._has_steps |= offer.proposal.kind is EntryKind.JOINT
 
+    def take_queued(self, now: float) -> bool:
+        """Take in the writes that other threads have queued at the replicator. Returns whether there were any."""
+        writes = self._replicator.take_queued()
+        for write in writes:
+            # A line must not wait for a row lock: the step that releases it may be behind it in the client's window.
+            lane = OfferStream(patient=False) if write.is_ordered else None
+            offer = Offer(write.proposal, write, write.term, lane, now)
+            if self._lacks_space():
+                self._refuse([offer], disk_full(self._options.node_id))
+            else:
+                self.offer(offer)
+        return bool(writes)
+
     @property
     def may_propose(self) -> bool:
         """Whether offers wait that the core would take now, as far as is known."""
-        lending = self.driver.lending
-        waits = bool(self._offers) and lending is not None and lending.leads and self._stalled_since is None
-        return waits or self._held.may_go
+        return self._held.may_go
 
     def propose(self, now: float) -> bool:
         """Offer the core what has gathered. What it has no room for now waits, in order, and is to be offered again.
 
         Returns whether anything waits so.
         """
-        lending = self.driver.lending
-        if lending is not None and lending.waits(now):
-            return self._waits
         raft = self.driver.raft
         leading = raft.term if raft.role is Role.LEADER else 0
         self._refuse_lanes()
@@ -196,7 +202,7 @@ class PendingRequests:
             return self._waits
         try:
             self._check_backlog()
-            first = self.driver.propose([offer.proposal for offer in batch])
+            first = self.driver.propose(batch)
         except NotLeaderError as not_leader:
             self._refuse(batch, not_leader)
         except UnavailableError as full:
@@ -209,8 +215,6 @@ class PendingRequests:
             self._release(batch)
             if self._held.looked:
                 self._held.proposed(first.index, batch)
-            self._watch.took(first.index, batch, now)
-            self.pending.add_writes(first.index, first.term, [offer.future for offer in batch], now)
         return self._waits
 
     @property
@@ -220,45 +224,38 @@ class PendingRequests:
     @property
     def owes_writes(self) -> bool:
         """Whether something was offered that has no answer yet."""
-        return self._waits or self.pending.has_writes
+        return self._waits or self._replicator.has_writes
 
-    def accepts_writes(self) -> bool:
-        """Whether writes could come in that this does not hear of: nothing waits, lags or is limited."""
-        machine, log = self._stored, self.driver.raft.log
+    def _admits_all(self) -> bool:
+        """Whether a write may enter the log without the engine: nothing waits, lags, or is locked or limited."""
+        machine = self._stored
         return (
             not self._waits
+            and self.driver.raft.applied_index >= self._replicator.noop_index
+            and not self._held.has_locks
             and self.refusal is None
             and self._options.log_bytes_max is None
-            and isinstance(machine, TableMachine)
-            and machine.sessions_are_roomy
-            and machine.backlog_bytes < self._options.backlog_bytes_max // 2
+            and (machine is None or machine.backlog_bytes < self._options.backlog_bytes_max // 2)
             and (self._memory is None or self._memory.share < CROWDED)
-            and log.last_index - log.applied_index < UNAPPLIED_MAX
-            and log.bytes(log.commit_index + 1, log.last_index + 1) <= self._options.uncommitted_bytes_max // 2
+            and not self._lacks_space()
         )
 
-    def take_over(self, indexes: Sequence[int], term: int) -> None:
-        """Writes of this process that are under way at `indexes` were put there without this: somebody will `claim` their outcome."""
-        for index in indexes:
-            future = self._meet(index, term, claims=False)
-            if index <= self.driver.raft.applied_index:
-                future.set_result(Committed(index, term, 0))
+    def _settle(self) -> None:
+        """Tell the replicator whether its queue is open, and what the engine waits for."""
+        raft = self.driver.raft
+        leading = raft.term if raft.role is Role.LEADER else 0
+        self._held.led(leading, raft.last_index)
+        open_term = leading if leading and self._admits_all() else 0
+        waits = self.pending.any or self._waits
+        bytes_max = self._options.uncommitted_bytes_max // 2
+        self._replicator.settle(open_term, bytes_max, self.driver.time_us, waits, raft.quiesced_index)
+
+    def _reply(self) -> None:
+        for future, reply in self._replicator.take_replies():
+            if isinstance(reply, BaseException):
+                future.set_exception(reply)
             else:
-                self.pending.add_writes(index, term, [future], self._now_us() / 1_000_000)
-
-    def claim(self, index: int, term: int) -> Future[Committed]:
-        """The future of a write that is taken over, before this call or after it; once for each of those that share an entry."""
-        future = self._meet(index, term, claims=True)
-        return failed(stopped_before(index)) if self._abandoned and not future.done() else future
-
-    def _meet(self, index: int, term: int, *, claims: bool) -> Future[Committed]:
-        """The future on which the engine and the caller of a write agree, whoever comes first."""
-        with self._meeting:
-            if (waiting := self._left.get(others := (index, term, not claims))) is None:
-                future: Future[Committed] = promise()
-                self._left.setdefault((index, term, claims), []).append(future)
-                return future
-            return waiting.pop() if len(waiting) > 1 else self._left.pop(others)[0]
+                future.set_result(Committed(*reply))
 
     def _check_backlog(self) -> None:
         """Raise UnavailableError while the machine's files lag too far behind: who writes waits, who applies never does."""
@@ -280,7 +277,6 @@ class PendingRequests:
         endpoints: Mapping[int, str],
         transition: Transition,
         future: Future[Committed],
-        now: float,
     ) -> None:
         """Propose a change; `future` gets its answer."""
         try:
@@ -288,11 +284,9 @@ class PendingRequests:
             for change in changes:
                 if change.kind is not ChangeKind.REMOVE and change.node not in known:
                     raise UsageError(f"say where node {change.node} is reached: nobody knows an endpoint of it")
-            position = self.driver.propose_membership(changes, endpoints, transition)
+            self.driver.propose_membership(changes, endpoints, transition, future)
         except (UsageError, NotLeaderError, UnavailableError) as error:
             future.set_exception(self._placed(error))
-        else:
-            self.pending.add_writes(position.index, position.term, [future], now)
 
     def transfer_leadership(self, target: int, future: Future[None], now: float) -> None:
         """Hand the leadership over; `future` ends when `target` leads, or does not in time."""
@@ -303,7 +297,7 @@ class PendingRequests:
             else:
                 # Writes wait during a transfer, so it begins only when the target has answered a probe. One that is under way will do.
                 raft.wake()
-                if peer.state is ProgressState.REPLICATE:
+                if peer.state == "replicate":
                     raft.report_way_lost(target)
         except (UsageError, NotLeaderError) as error:
             future.set_exception(self._placed(error))
@@ -322,7 +316,7 @@ class PendingRequests:
     @property
     def owes(self) -> bool:
         """Whether somebody may come to have waited too long, which `tick` finds out."""
-        return bool(self._handovers) or self.pending.any
+        return bool(self._handovers) or self.pending.any or self._replicator.has_writes or self._replicator.has_reads
 
     def tick(self, now: float) -> bool:
         """A tick has passed: end what has waited too long. Returns whether the core may have heard of it."""
@@ -334,15 +328,14 @@ class PendingRequests:
             if handover.ticks_left:
                 handover.ticks_left -= 1
                 self._try_handover(handover.target)
-        if not self.pending.any:
-            return bool(self._handovers)
-        self.pending.expire(now)
-        return True
+        self._replicator.expire(now, self._decide_s)
+        if self.pending.expire(now):
+            self.driver.raft.retry_reads()
+        return bool(late) or self.owes
 
     def _try_handover(self, target: int) -> None:
-        self.driver.enter()
         peer = self._follower(target)
-        if peer is not None and peer.state is ProgressState.REPLICATE and not peer.backlog:
+        if peer is not None and peer.state == "replicate" and not peer.backlog:
             self.driver.raft.transfer_leadership(target)
 
     def _follower(self, node: int) -> Progress | None:
@@ -353,30 +346,26 @@ class PendingRequests:
     def publish(self) -> Outcome:
         """Tell those who wait what the last turn decided, and return it."""
         outcome = self.driver.take_outcome()
-        for applied in outcome.applied:
-            self.pending.applied(applied.first, applied.terms, applied.results)
-            self._applied_term = applied.terms[-1]
         raft = self.driver.raft
-        if begun := self.pending.answered(outcome.reads, raft.applied_index):
-            self._watch.confirmed(begun, self._now_us() / 1_000_000)
+        self._reply()
+        for begun in self.pending.answered(outcome.reads, raft.applied_index):
+            self._read_seconds.observe(self._now_us() / 1_000_000 - begun)
+            self._reads_confirmed.add()
         if self._disk_hangs and self.pending.halted:
             self.pending.refuse_reads(raft.persisted_index, self.pending.halted)
-        if self._watch.any:
-            self._watch.reached(raft.commit_index, raft.applied_index, self._now_us() / 1_000_000)
         if outcome.members_changed:
-            # That may be by a snapshot, which no entry need follow.
-            self.pending.end_passed(raft.applied_index + 1, raft.log.term_or_zero(raft.applied_index))
             self.members, self.endpoints = self.driver.raft.members, self.driver.endpoints
             self._sole = self.members.all == (self._options.node_id,)
         for event in outcome.events:
             self._note(event)
         if outcome.members_changed or outcome.events:
             self._note_halt()
-        self.alone = self._sole and 0 != self.leading_term == self._applied_term
+        self.alone = self._sole and 0 != self.leading_term == raft.log.term_or_zero(raft.applied_index)
         for answer in outcome.snapshots:
             self._answer_snapshots(answer)
         if self._handovers:
             self._check_handovers()
+        self._settle()
         return outcome
 
     def note_disk(self, hangs: bool) -> None:
@@ -436,18 +425,15 @@ class PendingRequests:
         for offer in offers:
             offer.future.set_exception(gone)
         self.pending.abandon(gone)
-        self._abandoned = True
-        with self._meeting:
-            left = [(index, future) for (index, _, _), futures in self._left.items() for future in futures]
-        for index, claimed in left:
-            if not claimed.done():
-                claimed.set_exception(stopped_before(index))
+        self._replicator.stop(gone)
+        self._reply()
         for handover in self._handovers:
             handover.future.set_exception(gone)
         for _, future in self._snapshots:
             future.set_exception(gone)
         self._handovers, self._snapshots = [], []
         if isinstance(self.driver.machine, TableMachine):
+            self.driver.machine.notify()
             self.driver.machine.outcomes.end()
         with self._changed:
             self.role, self.leader, self.alone = Role.FOLLOWER, NO_NODE, False
@@ -466,6 +452,8 @@ class PendingRequests:
         kept: list[Offer] = []
         for offer in self._offers:
             refusal = None if offer.lane is None else offer.lane.refusal
+            if isinstance(offer.future, QueuedWrite) and offer.future.follows_refusal:
+                refusal = UnavailableError("an earlier write of its stream was refused")
             if refusal is None:
                 kept.append(offer)
             else:
@@ -477,8 +465,8 @@ class PendingRequests:
         return NotLeaderError(str(error), self.leader_endpoint) if isinstance(error, NotLeaderError) else error
 
     def _release(self, offers: list[Offer]) -> None:
-        if offers:
-            self._release_bytes(sum(offer.proposal.nbytes for offer in offers))
+        if nbytes := sum(offer.proposal.nbytes for offer in offers if not isinstance(offer.future, QueuedWrite)):
+            self._release_bytes(nbytes)
 
     def _note(self, event: RoleChanged) -> None:
         leader = event.leader or "unknown"
@@ -498,6 +486,6 @@ class PendingRequests:
             self.role, self.leader = event.role, event.leader
             leading_term = event.term if event.role is Role.LEADER else 0
             if leading_term != self.leading_term:
-                self._watch.lost()
+                self._replicator.release_resenders()
             self.leading_term = leading_term
             self._changed.notify_all()

@@ -28,7 +28,7 @@ from marble.types import EntryKind
 HAS_ROWS: Final = "has rows already"
 
 COUNT_MAX: Final = 2**62
-"""No table has counted so far. A merge is acknowledged before it is applied, since its count cannot overflow (`marble._core.plain`)."""
+"""The largest restored count. Merges add one at a time and do not check for overflow."""
 
 
 def begin(backend: LocalBackend, table: int, stamp: Stamp | None = None, *, local: bool = False) -> Future[Any]:

@@ -14,12 +14,12 @@ from typing import Any
 
 import pyarrow as pa
 
+from marble._core.replication import Progress
 from marble.logstore.log import Log
 from marble.lsm.machine import TableMachine, caches_of
 from marble.model.machine import StateMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.node.options import NodeOptions
-from marble.raft.progress import Progress
 from marble.replica.driver import Driver
 from marble.types import NO_NODE, Members
 
@@ -144,8 +144,8 @@ def _progress(progress: Progress) -> dict[str, Any]:
     return {
         "match_index": progress.match_index,
         "next_index": progress.next_index,
-        "state": progress.state.value,
+        "state": progress.state,
         "active": progress.recent_active,
-        "inflight_messages": progress.inflights.count,
-        "inflight_bytes": progress.inflights.bytes,
+        "inflight_messages": progress.inflight_messages,
+        "inflight_bytes": progress.inflight_bytes,
     }

@@ -6,7 +6,6 @@ durable at the leader, and no node leads twice in a term, whatever it forgets in
 
 from __future__ import annotations
 
-from marble.raft import follower, leader
 from marble.raft.messages import TRANSFER_CAMPAIGN, Message, MessageKind
 from marble.raft.quorum import VoteResult
 from marble.raft.state import State
@@ -61,18 +60,12 @@ def step(state: State, message: Message) -> None:
     if message.kind in (MessageKind.REQUEST_PRE_VOTE_RESPONSE, MessageKind.REQUEST_VOTE_RESPONSE):
         learn_commit(state, message)
     match message.kind:
-        case MessageKind.APPEND_ENTRIES | MessageKind.HEARTBEAT | MessageKind.INSTALL_SNAPSHOT | MessageKind.QUIESCE:
-            # Somebody else won this term (Raft §5.2), or leads while this node only asked around.
-            state.become_follower(message.term, message.sender)
-            follower.step(state, message)
         case MessageKind.REQUEST_PRE_VOTE_RESPONSE if state.role is Role.PRE_CANDIDATE:
             # A granted pre-vote carries the term asked for. One for another term answers an earlier campaign.
             if message.reject or message.term == state.term + 1:
                 _record(state, message.sender, granted=not message.reject)
         case MessageKind.REQUEST_VOTE_RESPONSE if state.role is Role.CANDIDATE:
             _record(state, message.sender, granted=not message.reject)
-        case MessageKind.READ_INDEX:
-            follower.refuse_read(state, message)
         case _:
             pass  # An answer to something that this node did in another role.
 
@@ -130,6 +123,8 @@ def _would_rather(state: State, message: Message) -> bool:
 
 
 def _request(state: State, kind: MessageKind, term: int, context: int = 0) -> None:
+    # Only the durable log counts: after a crash, a late vote must not elect this node with less than it claimed.
+    last = state.log.persisted_index
     for peer in state.membership.peers(state.id):
         if not state.membership.is_voter(peer):
             continue
@@ -137,8 +132,8 @@ def _request(state: State, kind: MessageKind, term: int, context: int = 0) -> No
             kind,
             peer,
             term=term,
-            log_index=state.log.last_index,
-            log_term=state.log.last_term,
+            log_index=last,
+            log_term=state.log.term_at(last),
             context=context,
             priority=state.priority,
             commit=state.log.commit_index,
@@ -157,4 +152,4 @@ def _record(state: State, voter: int, granted: bool) -> None:
             state.become_candidate()
             _request(state, MessageKind.REQUEST_VOTE, state.term)
         elif state.own_vote_durable:
-            leader.start(state)
+            state.become_leader()

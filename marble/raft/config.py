@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Protocol
 
-from marble._core.raft import EntrySpan, TermIndex
+from marble._core.replication import EntrySpan, TermIndex
 from marble.errors import UsageError
 from marble.raft.membership import members_of
 from marble.raft.messages import PRIORITY_MAX

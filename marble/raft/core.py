@@ -1,41 +1,41 @@
-"""The core: one node's part in one group, as pure decisions.
+"""The Raft core of one node in one group: term, vote, role, members and timers.
 
-Rule 1: all decisions come in through the methods of `Raft`, all effects go out through `ready`. No clock, thread, file,
-socket or unseeded chance: the same inputs give the same outputs for ever.
+It has no clock, thread, file or socket. Inputs come through the methods of `Raft`, and effects go out through `ready`::
 
-How to drive one::
-
-    raft = Raft(config, storage)
-    ... raft.step(message) / raft.tick() / raft.propose([...]) / raft.read_index(7) ...
+    raft = Raft(config, storage, replication)
+    ... raft.step(message) / raft.tick() / raft.read_index(7) ...
     while raft.has_ready():
         ready = raft.ready()
         send(ready.messages)
-        persist(ready.hard_state, ready.append, sync=ready.must_sync)
-        if ready.number:
-            raft.persisted(ready.number)      # may come later, and after further Readys, but in order
+        persist(ready.hard_state, sync=ready.number != 0)
+        raft.persisted(ready.number)      # may come later, and after further Readys, but in order
         send(ready.messages_after_persist)
-        apply(ready.committed); raft.applied(ready.committed.end - 1)
+
+Log positions, follower progress and the commit index belong to `marble._core.replication`. Other threads may advance them
+at any time, but never across a change of term, role or leader: the core announces those by a command first.
 
 The protocol on the outside is etcd/raft's (v3.6). ``docs/design/raft.md`` lists every departure and its reason.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from typing import Final
 
+from marble._core.replication import Replication
 from marble.errors import NotLeaderError, UnavailableError, UsageError, check
-from marble.raft import candidate, follower, leader, lending, terms
+from marble.raft import candidate, follower, leader, terms
 from marble.raft.config import MemoryStorage, RaftConfig, Storage
 from marble.raft.membership import Membership, change
-from marble.raft.messages import Message, MessageKind, Ready, RoleChanged
-from marble.raft.progress import Budget
+from marble.raft.messages import FROM_LEADER, READS, Message, MessageKind, Ready, RoleChanged
 from marble.raft.state import State
 from marble.raft.status import RaftStatus
 from marble.types import NO_NODE, Change, Members, Position, Role, SnapshotMeta, Transition
 
 __all__ = ["MemoryStorage", "Raft", "RaftConfig", "Storage"]
+
+Budget = Callable[[int, int, bool], int]
+"""Where a message with the entries ``[first, end)`` must end for now. If the peer is ``idle``, it gets at least one."""
 
 _RESPONSES: Final = frozenset(
     {
@@ -59,6 +59,8 @@ class Raft(RaftStatus):
         How it behaves.
     storage
         What it remembers. Its ``term_index`` belongs to the core from now on.
+    replication
+        Replicates its log. It is reset to `storage`.
 
     Raises
     ------
@@ -68,15 +70,16 @@ class Raft(RaftStatus):
         What storage remembers cannot all be true: a log that ends after the stored term, or before the applied index.
     """
 
-    def __init__(self, config: RaftConfig, storage: Storage) -> None:
-        super().__init__(State(config, storage))
+    def __init__(self, config: RaftConfig, storage: Storage, replication: Replication) -> None:
+        super().__init__(State(config, storage, replication))
+        self._budget: Budget | None = None
         self._events: list[RoleChanged] = []
         self._told = (self._state.role, self._state.term, self._state.leader)
 
     # Inputs.
 
-    def step(self, message: Message) -> None:
-        """Take in one message of another node. Old, repeated and reordered ones do no harm.
+    def step(self, message: Message, rows: object = None) -> None:
+        """Take in one message of another node, with the `rows` of its entries. Old, repeated and reordered ones do no harm.
 
         Raises
         ------
@@ -86,18 +89,17 @@ class Raft(RaftStatus):
             It proves that this node or the group has lost what it had promised to keep: stop the node.
         """
         state = self._state
+        self.observe()
         terms.check_sender(state, message)
         if message.kind in _RESPONSES and not state.membership.is_member(message.sender):
             return  # It was removed, or is to be added and knows more than this node. Its answers count for nothing.
-        if message.kind is not MessageKind.QUIESCE and not (state.quiesced and leader.is_late_answer(state, message)):
-            state.wake(briefly=message.kind is MessageKind.READ_INDEX)
-        if message.kind is MessageKind.READ_INDEX and message.term <= state.term:
-            # A request, not a claim: whichever leader it reaches may answer it (etcd gives it no term at all).
-            pass
-        elif message.term < state.term:
+        passive = message.kind is MessageKind.QUIESCE or message.kind in READS
+        if state.quiesced and not (passive or leader.is_late_response(state, message)):
+            state.wake()
+        if message.term < state.term:
             terms.step_past(state, message)
             return
-        elif message.term > state.term and not terms.step_future(state, message):
+        if message.term > state.term and not terms.step_future(state, message):
             return
         if message.kind in terms.VOTE_REQUESTS:
             candidate.answer_request(state, message)
@@ -106,15 +108,31 @@ class Raft(RaftStatus):
             if state.role is Role.FOLLOWER:
                 state.summoned = True
                 candidate.answer_summons(state)
+        elif state.role is Role.LEADER:
+            leader.step(state, message)
+        elif message.kind is MessageKind.READ_INDEX:
+            terms.refuse_read(state, message)
+        elif state.role is Role.FOLLOWER or message.kind in FROM_LEADER:
+            if state.role is not Role.FOLLOWER:
+                # Another node has won this term (Raft §5.2), or leads while this one asks for pre-votes.
+                state.become_follower(message.term, message.sender)
+            follower.step(state, message, rows)
         else:
-            match state.role:
-                case Role.LEADER:
-                    leader.step(state, message)
-                case Role.FOLLOWER:
-                    follower.step(state, message)
-                case _:  # Both kinds of candidate.
-                    candidate.step(state, message)
+            candidate.step(state, message)
         self._note()
+
+    def observe(self) -> None:
+        """Bring the timers up to date with what other threads have replicated."""
+        state, log = self._state, self._state.log
+        if state.role is Role.FOLLOWER and state.replication.take_heard():
+            state.follow(state.leader)
+        if (last := log.last_index) != state.seen_last_index:
+            state.wake()
+            state.seen_last_index, state.idle_ticks = last, 0
+        if (persisted := log.persisted_index) != state.seen_persisted_index:
+            state.seen_persisted_index, state.hanging_ticks = persisted, 0
+        if state.transferee != NO_NODE:
+            leader.hand_over_if_level(state)
 
     def tick(self, now_us: int = 0, lacks_space: bool = False) -> None:
         """A tick of the driver's clock has passed, at least ``tick_us`` after the one before.
@@ -128,12 +146,13 @@ class Raft(RaftStatus):
         """
         state = self._state
         state.clock_us = max(state.clock_us, now_us)
+        self.observe()
         if state.quiesced:
             return
+        state.replication.retry_reads(state.config.heartbeat_ticks)
         if state.role is Role.LEADER:
             leader.tick(state, lacks_space)
         else:
-            state.reads.tick()
             state.election_elapsed += 1
             state.since_leader += 1
             voter = state.membership.is_voter(state.id)
@@ -146,22 +165,19 @@ class Raft(RaftStatus):
         self._note()
 
     def pass_tick(self, now_us: int = 0) -> bool:
-        """Count a tick that decides nothing, so that it does not matter what a borrower of the log has done meanwhile.
+        """Count a tick that decides nothing, which spares the driver a turn.
 
         False if this one may decide something: then it was not counted, and `tick` is to be called. Only groups that may sleep pass ticks:
         a node has many of them, and each tick would cost it more than what is written there.
         """
         state = self._state
-        if not state.config.quiesce_ticks or state.quiesced:
+        if not state.config.quiesce_ticks or state.quiesced or state.transferee != NO_NODE:
             return False
+        self.observe()
         passes = leader.pass_tick(state) if state.role is Role.LEADER else follower.pass_tick(state)
         if passes:
             state.clock_us = max(state.clock_us, now_us)
         return passes
-
-    def heard_leader(self) -> None:
-        """Whoever borrows this follower's log has heard the leader since the last tick."""
-        self._state.follow(self._state.leader)
 
     def heard_nobody(self, ticks: int) -> None:
         """This node cannot have heard a leader in the last `ticks` ticks before its core began: no lease rests on that time."""
@@ -186,14 +202,8 @@ class Raft(RaftStatus):
         candidate.campaign(self._state, self._state.config.pre_vote and not force)
         self._note()
 
-    def propose(self, sizes: Sequence[int]) -> Position:
-        """Append one entry for each of `sizes` (in bytes) to the log, as leader.
-
-        Returns
-        -------
-        Position
-            Where the first of them stands; the others follow it. They are in the ``append`` of the next Ready, if the
-            node still leads.
+    def check_proposal(self, sizes: Sequence[int]) -> None:
+        """Check that entries of these `sizes` (in bytes) may be appended to `replication` now.
 
         Raises
         ------
@@ -206,7 +216,7 @@ class Raft(RaftStatus):
             No sizes, or a negative one.
         """
         self._state.wake()
-        return leader.propose(self._state, sizes)
+        leader.check_proposal(self._state, sizes)
 
     def propose_membership(
         self, changes: Sequence[Change], transition: Transition = Transition.AUTO, *, restate: bool = False
@@ -215,8 +225,7 @@ class Raft(RaftStatus):
 
         With `restate` and no changes, the entry has the members that there are: something else in it is new.
 
-        It takes effect at each node when that has applied it. What the driver has to write comes as
-        ``Ready.memberships``.
+        It takes effect at each node when that has applied it.
 
         Raises
         ------
@@ -288,7 +297,7 @@ class Raft(RaftStatus):
         """`peer` is not reached. If it is to lead, that is over: nothing would be proposed until it has timed out."""
         state = self._state
         if state.transferee == peer:
-            state.transferee = NO_NODE
+            state.set_transferee(NO_NODE)
             # Or it would be chosen again at once, and each attempt puts off the check that finds it silent.
             state.progress[peer].recent_active = False
 
@@ -321,11 +330,18 @@ class Raft(RaftStatus):
         """
         state = self._state
         state.clock_us = max(state.clock_us, now_us)
-        state.wake(briefly=True)
-        if state.role is Role.LEADER:
-            leader.read_index(state, request, lease and now_us > 0)
+        if lease and now_us > 0 and state.role is Role.LEADER and leader.has_lease(state):
+            state.reads.answer(request, state.log.commit_index)
         else:
-            follower.read_index(state, request)
+            state.reads.begin(request)
+
+    def retry_reads(self) -> None:
+        """Reads have waited for long. A quiesced group has no ticks that would resend their round, or check the quorum."""
+        state = self._state
+        if state.quiesced:
+            state.replication.retry_reads()
+            if state.role is Role.LEADER:
+                self.wake()
 
     def persisted(self, number: int) -> None:
         """The Ready `number`, and all before it, are durable. 0 says nothing.
@@ -337,10 +353,7 @@ class Raft(RaftStatus):
         """
         state = self._state
         state.persisted(number)
-        if state.role is Role.LEADER:
-            leader.on_persisted(state)
-        else:
-            candidate.on_persisted(state)
+        candidate.on_persisted(state)
         self._note()
 
     def applied(self, index: int) -> None:
@@ -349,7 +362,7 @@ class Raft(RaftStatus):
         Raises
         ------
         InvariantError
-            No Ready has handed out `index` as committed.
+            `index` is not committed and durable here.
         """
         state = self._state
         state.log.applied(index)
@@ -364,7 +377,7 @@ class Raft(RaftStatus):
         state = self._state
         check(meta.index <= state.log.applied_index, f"a snapshot at {meta.index}, which is not applied")
         if state.snapshot is None or meta.index > state.snapshot.index:
-            state.snapshot = meta
+            state.set_snapshot(meta)
 
     def purge(self, index: int) -> None:
         """Forget the log up to `index`, which a snapshot covers."""
@@ -372,45 +385,10 @@ class Raft(RaftStatus):
         snapshot = state.snapshot
         check(snapshot is not None and index <= snapshot.index, f"entry {index} purged, which no snapshot covers")
         state.log.purge(index)
-        for peer in state.outbox.drop_appends(index + 1):
-            self.report_unreachable(peer)
 
     def report_snapshot(self, peer: int, ok: bool) -> None:
         """The snapshot for `peer` has arrived there, or will not."""
-        if self._state.role is Role.LEADER:
-            leader.report_snapshot(self._state, peer, ok)
-
-    # Lending the end of the log: see `marble.raft.lending`.
-
-    @property
-    def steady(self) -> bool:
-        """Whether nothing but positions of the log will change by what comes next, as far as can be told."""
-        return lending.is_steady(self._state)
-
-    @property
-    def writing(self) -> bool:
-        """Whether a write that was handed out has not been reported."""
-        return self._state.unfinished_write != 0
-
-    def check_proposal(self, sizes: Sequence[int]) -> None:
-        """Raise what `propose` would."""
-        leader.check_proposal(self._state, sizes)
-
-    def lend_peer(self, peer: int) -> bool:
-        """Send `peer` what it lacks, and then no more entries. Whether it is so: see `marble.raft.lending.lend_peer`."""
-        return lending.lend_peer(self._state, peer)
-
-    def feed_peer(self, peer: int) -> None:
-        """Send `peer` what it lacks, as far as flow control lets it: whoever borrows the log has no way to it."""
-        leader.send_rest(self._state, peer)
-
-    def absorb(self, done: lending.Done) -> None:
-        """Take in what was done with the log that was lent. Raises InvariantError if that cannot be."""
-        lending.absorb(self._state, done)
-
-    def take_back(self) -> int:
-        """Nothing is lent any more. Returns the number of the last write of a borrower that was not reported; 0: there is none."""
-        return lending.take_back(self._state)
+        self._state.replication.report_snapshot(peer, ok)
 
     def wake(self, silent_ticks: int = 0) -> None:
         """Count time again: the node of this group's leader may be gone. A leader stays awake until it has seen who still answers.
@@ -426,17 +404,16 @@ class Raft(RaftStatus):
 
     def limit_catch_up(self, budget: Budget) -> None:
         """Send peers that lack committed entries no more at a time than `budget` says: those have to be read first."""
-        self._state.budget = budget
+        self._budget = budget
 
     def report_unreachable(self, peer: int) -> None:
         """A message to `peer` could not be sent."""
-        if self._state.role is Role.LEADER:
-            leader.report_unreachable(self._state, peer)
+        self._state.replication.probe(peer, False)
 
     def report_way_lost(self, peer: int) -> None:
         """Messages to `peer` were lost, and it is reached on another way than theirs."""
-        if self._state.role is Role.LEADER:
-            leader.report_way_lost(self._state, peer)
+        if not self._state.quiesced:  # Otherwise nothing was in flight.
+            self._state.replication.probe(peer, True)
 
     # Outputs.
 
@@ -444,75 +421,44 @@ class Raft(RaftStatus):
         """Whether `ready` would give anything to do."""
         state = self._state
         return bool(
-            state.outbox.waiting
+            state.replication.has_messages()
+            or state.outbox.waiting
             or state.hard_state is not state.announced
-            or state.log.has_unannounced
-            or state.log.has_committed
-            or state.reads.answers
-            or state.reads.round_due
-            or state.proposed
+            or state.installing is not None
+            or state.reads.has_answers()
             or self._events
         )
 
     def ready(self) -> Ready:
-        """Hand out all effects since the last Ready. Each is handed out once.
-
-        ``number`` is not 0 exactly if ``must_sync``: then, and only then, the driver owes a call of `persisted`. A
-        Ready without a number may still have a ``hard_state`` whose commit index is new: worth writing, not worth a
-        sync.
-        """
+        """Hand out all effects since the last Ready. Each is handed out once."""
         state = self._state
-        leader.send_read_round(state)
-        unfinished = state.unfinished_write
-        must_sync = state.must_sync
-        number = state.last_write + 1 if must_sync else 0
+        state.send_replicated(state.replication.take_messages(self._budget))
+        unfinished, snapshot = state.unfinished_write, state.installing
+        number = state.last_write + 1 if state.must_sync else 0
         current = state.hard_state
         hard_state = current if current is not state.announced else None
-        append = None
-        snapshot = state.log.installing
-        memberships = tuple(
-            each
-            for each in state.proposed
-            # Unless it was replaced before any Ready could carry it.
-            if each.index > state.log.announced_index and state.log.matches(each.index, each.term)
-        )
-        state.proposed.clear()
-        events = tuple(self._current(event) for event in self._events)
-        self._events.clear()
         if number:
             state.announce(number)
-            append = state.log.announce(number)
         state.announced = current
-        messages, messages_after_persist = state.outbox.take(number, unfinished)
-        return Ready(
-            number=number,
-            hard_state=hard_state,
-            append=append,
-            must_sync=must_sync,
-            messages=messages,
-            messages_after_persist=messages_after_persist,
-            committed=state.log.take_committed(),
-            reads=state.reads.take_answers(),
-            events=events,
-            snapshot=snapshot,
-            memberships=memberships,
-        )
+        events, self._events = tuple(self._events), []
+        messages, after_persist = state.outbox.take(number, unfinished)
+        return Ready(number, hard_state, messages, after_persist, state.reads.take_answers(), events, snapshot)
 
-    # Events.
+    @property
+    def installing(self) -> bool:
+        """Whether the next Ready carries a snapshot."""
+        return self._state.installing is not None
+
+    @property
+    def quiesced_index(self) -> int | None:
+        """The last index of a quiesced group, None while it is awake. If the log grows beyond it, call `observe`."""
+        return self._state.seen_last_index if self._state.quiesced else None
 
     def _note(self) -> None:
         """Remember for the next Ready that role, term or leader changed."""
+        self.observe()
         state = self._state
         now = (state.role, state.term, state.leader)
         if now != self._told:
-            self._events.append(RoleChanged(*now, noop_index=state.noop_index))
+            self._events.append(RoleChanged(*now))
             self._told = now
-
-    def _current(self, event: RoleChanged) -> RoleChanged:
-        """`event`, without its no-op if that was replaced before any Ready could carry it."""
-        log = self._state.log
-        if event.noop_index and not (
-            event.noop_index > log.announced_index and log.matches(event.noop_index, event.term)
-        ):
-            return replace(event, noop_index=0)
-        return event

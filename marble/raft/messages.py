@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from marble._core.raft import EntrySpan
+from marble._core.replication import EntrySpan
 from marble.errors import ProtocolError
 from marble.types import INDEX_MAX, NODE_ID_MAX, HardState, Members, Role, SnapshotMeta
 
@@ -26,7 +26,7 @@ TRANSFER_CAMPAIGN: Final = 1
 class MessageKind(enum.IntEnum):
     """Kinds of message. The numbers are on the wire: never reuse one.
 
-    From SNAPSHOT_FETCH on they are between drivers, and the core refuses them.
+    SNAPSHOT_FETCH to PROPOSAL are between drivers, and the core refuses them.
     """
 
     REQUEST_PRE_VOTE = 1
@@ -57,10 +57,33 @@ class MessageKind(enum.IntEnum):
     PROPOSAL = 18
     """What the sender wants to have in the log of the group, as the row that it would be. Who does not lead passes it over."""
     CONFIRM = 19
-    """Whether the receiver still follows the sender in ``term``, and has voted for nobody later; or, asked by a follower, still leads then.
-    ``context`` numbers the question. This and the answer are for who borrows a log (`marble.fast_path`)."""
+    """The leader's ReadIndex round ``context``: does the receiver still follow it? Unlike a heartbeat it wakes no group."""
     CONFIRM_RESPONSE = 20
-    """``reject``: it does not. ``commit``: a leader's, up to which the follower's reads must see."""
+
+
+REPLICATION: Final = frozenset(
+    {
+        MessageKind.APPEND_ENTRIES,
+        MessageKind.APPEND_ENTRIES_RESPONSE,
+        MessageKind.READ_INDEX,
+        MessageKind.READ_INDEX_RESPONSE,
+        MessageKind.CONFIRM,
+        MessageKind.CONFIRM_RESPONSE,
+    }
+)
+"""What `marble._core.replication` sends and handles."""
+
+READS: Final = REPLICATION - {MessageKind.APPEND_ENTRIES, MessageKind.APPEND_ENTRIES_RESPONSE}
+
+FROM_LEADER: Final = frozenset(
+    {
+        MessageKind.APPEND_ENTRIES,
+        MessageKind.HEARTBEAT,
+        MessageKind.INSTALL_SNAPSHOT,
+        MessageKind.QUIESCE,
+        MessageKind.CONFIRM,
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +98,8 @@ class Message:
       of a match).
     - HEARTBEAT: ``commit`` is never above what the follower is known to hold.
     - HEARTBEAT_RESPONSE, and an APPEND_ENTRIES_RESPONSE that accepts: ``reject_hint`` is the sender's `Raft.backlog`.
-    - ``context`` ties the rounds of ReadIndex together. It is made by the core, never by a caller; 0 means none. In a
+    - ``context`` numbers a ReadIndex round, or a heartbeat for leases; 0 means none. In an empty APPEND_ENTRIES, 1 asks
+      for no response; in its response, 1 asks to be told of each commit at once. In a
       REQUEST_VOTE, 1 says that the leader itself asked for this election (`TRANSFER_CAMPAIGN`, thesis §3.10).
     - INSTALL_SNAPSHOT: ``log_index`` and ``log_term`` are the snapshot's, ``members`` the membership in it.
     - QUIESCE: ``log_index`` is the leader's last index, ``commit`` the same.
@@ -140,14 +164,6 @@ class Message:
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
-    """A half-open range of indexes ``[first, end)``; never empty."""
-
-    first: int
-    end: int
-
-
-@dataclass(frozen=True, slots=True)
 class ReadState:
     """The answer to `Raft.read_index`: once ``index`` is applied, the read `request` is linearizable (thesis §6.4).
 
@@ -160,50 +176,30 @@ class ReadState:
 
 @dataclass(frozen=True, slots=True)
 class RoleChanged:
-    """An event for observers: this node's role, term or known leader changed. ``leader`` is 0 when unknown.
-
-    ``noop_index`` is not 0 exactly when the node has just become leader: where in the log its no-op stands.
-    The driver makes that entry (kind NOOP); it is in the `append` of the same Ready.
-    """
+    """An event for observers: this node's role, term or known leader changed. ``leader`` is 0 when unknown."""
 
     role: Role
     term: int
     leader: int
-    noop_index: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class MembershipProposed:
-    """The leader has put entry ``index`` of ``term`` into its log, from whose application on the group is `members`.
-
-    The driver makes that entry (kind MEMBERSHIP); it is in the `append` of the same Ready.
-    """
-
-    index: int
-    term: int
-    members: Members
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
     """All effects of the steps since the last Ready, in the order in which the driver carries them out.
 
-    1. send ``messages`` at once;
-    2. persist ``hard_state``, then that the log now starts after ``snapshot``, then the entries ``append`` (which replace
-       everything from ``append.first`` on), under one sync if ``must_sync``; then call ``Raft.persisted(number)``;
-    3. only then send ``messages_after_persist``;
-    4. put the state of ``snapshot`` in the place of the machine's, apply ``committed``, then call ``Raft.applied``; answer
-       ``reads`` whose index is applied.
+    1. Send ``messages`` at once.
+    2. Write ``hard_state``, and that the log now starts after ``snapshot``. If ``number`` is not 0, sync and then call
+       ``Raft.persisted(number)``. Otherwise only the commit index is new, which needs no sync.
+    3. Only then send ``messages_after_persist``.
+    4. Load ``snapshot`` into the state machine. Answer each of ``reads`` once its index is applied.
+
+    Entries are written and applied through `Raft.replication`.
     """
 
     number: int
     hard_state: HardState | None
-    append: Span | None
-    must_sync: bool
     messages: tuple[Message, ...]
     messages_after_persist: tuple[Message, ...]
-    committed: Span | None
     reads: tuple[ReadState, ...]
     events: tuple[RoleChanged, ...]
     snapshot: SnapshotMeta | None = None
-    memberships: tuple[MembershipProposed, ...] = ()

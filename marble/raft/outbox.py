@@ -1,12 +1,11 @@
-"""Messages on their way out, and what each must wait for.
+"""Outbound messages, and the write of term and vote that each must wait for.
 
-Rule 1: a message leaves only when everything that it asserts about this node is durable here.
+Invariant: a message leaves only when the term and vote that it asserts are durable.
 
-A message is put by `State.send` into one of two queues:
+`State.send` puts a message into one of two queues:
 
-- ``now``: it asserts nothing that a crash here could take back (a leader's APPEND_ENTRIES asserts what the leader
-  *wants*);
-- ``after``: it asserts this node's log, vote or term as they are in memory at this moment.
+- ``now``: a crash could undo nothing that it asserts;
+- ``after``: it asserts the term or vote that is in memory at this moment.
 
 `take` runs when a Ready hands out all that is not yet announced for persisting. So the ``after`` messages of that
 moment depend on the writes of this Ready and of earlier ones, and on nothing else. Three cases:
@@ -23,7 +22,6 @@ from __future__ import annotations
 from collections import deque
 
 from marble.raft.messages import Message
-from marble.types import INDEX_MAX
 
 
 class Outbox:
@@ -39,14 +37,6 @@ class Outbox:
     def put(self, message: Message, asserts_memory: bool) -> None:
         """Queue `message`; `asserts_memory` says that it must wait for what is in memory to become durable."""
         (self._after if asserts_memory else self._now).append(message)
-
-    def drop_appends(self, end: int = INDEX_MAX) -> list[int]:
-        """Forget APPEND_ENTRIES that no Ready has carried and that bring entries before `end`: these are no longer this
-        node's to send. Returns the peers that miss something now.
-        """
-        dropped = [message for message in self._now if message.entries is not None and message.entries.first < end]
-        self._now = [message for message in self._now if message not in dropped]
-        return [message.to for message in dropped]
 
     @property
     def waiting(self) -> bool:

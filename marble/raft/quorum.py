@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection, Mapping
 
+from marble._core.replication import majority_of
 from marble.errors import check
 
 
@@ -27,9 +28,7 @@ def quorum_size(voters: int) -> int:
 
 def majority_index(voters: Collection[int], indexes: Mapping[int, int]) -> int:
     """The largest index that a majority of `voters` has reached; a voter that `indexes` lacks has reached 0."""
-    check(len(voters) > 0, "a quorum of nobody")
-    reached = sorted((indexes.get(voter, 0) for voter in voters), reverse=True)
-    return reached[quorum_size(len(voters)) - 1]
+    return majority_of([indexes.get(voter, 0) for voter in voters])
 
 
 def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResult:

@@ -9,32 +9,24 @@ This file knows what a role is made of; what a role does is in `follower`, `cand
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
 
-from marble._core.raft import EntrySpan
+from marble._core.replication import Progress, RaftLog, Replication
 from marble.errors import CorruptionError, check
 from marble.raft.config import RaftConfig, Storage, check_hard_state
-from marble.raft.log import RaftLog
 from marble.raft.membership import Membership
-from marble.raft.messages import MembershipProposed, Message, MessageKind
+from marble.raft.messages import Message, MessageKind
 from marble.raft.outbox import Outbox
-from marble.raft.progress import Budget, Inflights, Progress
-from marble.raft.reads import Reads
-from marble.types import NO_NODE, HardState, Members, Role, SnapshotMeta
+from marble.raft.reads import LeaderLease, PendingReads
+from marble.types import NO_NODE, HardState, Role, SnapshotMeta
 
-_ASSERTS_LOG_OR_VOTE: Final = frozenset(
-    {
-        # A vote, and an acknowledgement, must survive a crash of who gave it (Raft figure 2, thesis §3.8).
-        MessageKind.REQUEST_VOTE_RESPONSE,
-        MessageKind.REQUEST_PRE_VOTE_RESPONSE,
-        MessageKind.APPEND_ENTRIES_RESPONSE,
-        # A refused snapshot says that the log here is as short as it was.
-        MessageKind.INSTALL_SNAPSHOT_RESPONSE,
-        # A candidate asserts its last entry, and that it campaigns once in this term. Were the request to leave before
-        # both are durable, a crash could bring the candidate back in the same term with a shorter log, and a late vote
-        # would elect it (docs/design/raft.md).
-        MessageKind.REQUEST_VOTE,
-    }
+if TYPE_CHECKING:
+    from marble._core.replication import MessageFields
+
+# A vote must survive a crash of the voter (Raft figure 2, thesis §3.8), and a candidate campaigns once in a term.
+_ASSERTS_VOTE: Final = frozenset(
+    {MessageKind.REQUEST_VOTE_RESPONSE, MessageKind.REQUEST_PRE_VOTE_RESPONSE, MessageKind.REQUEST_VOTE}
 )
 
 
@@ -60,16 +52,20 @@ class State:
     - ``progress`` has all members when ``role`` is LEADER and is empty otherwise.
     """
 
-    def __init__(self, config: RaftConfig, storage: Storage) -> None:
+    def __init__(self, config: RaftConfig, storage: Storage, replication: Replication) -> None:
         hard_state = storage.hard_state
         check_hard_state(hard_state)
         self.config: Final = config
         self.id: Final = config.id
         self.membership = Membership(storage.members)
-        self.log: Final = RaftLog(storage.term_index, hard_state.commit, storage.applied_index, storage.changes)
+        self.replication: Final = replication
+        self.log: Final = replication.log
+        self.log.open(storage.term_index, hard_state.commit, storage.applied_index, storage.changes)
         # The newest snapshot that is durable here: what a peer gets that lacks entries which are gone.
         self.snapshot = storage.snapshot
         _check_log(self.log, self.snapshot, hard_state.term)
+        # A snapshot from the leader that no Ready has carried yet.
+        self.installing: SnapshotMeta | None = None
         self.role = Role.FOLLOWER
         self.term = hard_state.term
         self.vote = hard_state.vote
@@ -83,31 +79,18 @@ class State:
         self.randomized_election_timeout = 0
         # Answers to the (pre-)vote under way. Only the first answer of a node counts.
         self.votes: dict[int, bool] = {}
-        self.progress: dict[int, Progress] = {}
-        self.budget: Budget | None = None
-        # Where in the log the no-op of this leadership stands; 0 unless leading.
-        self.noop_index = 0
         # No further change of the membership before this is applied: the last one, or this leader's own no-op (a change
         # before it may take effect beside another leader's, as Ongaro found in 2015).
         self.pending_change_index = 0
-        # Entries that change the membership, which the driver has to make.
-        self.proposed: list[MembershipProposed] = []
         # Whom the leadership is being handed to; nothing is proposed meanwhile (thesis §3.10).
         self.transferee = NO_NODE
+        self.sent_timeout_now = False
         # The leader told this node to campaign at once, and it has yet to apply the members that it would lead.
         self.summoned = False
-        # Up to where a follower that keeps up has applied: the commit index as of the last heartbeat, or of its catching up.
-        self.due_index = self.log.commit_index
-        # It was far from there when it last looked.
-        self.behind = False
         # Ticks since a leader was last heard, whoever it was, or since the start: what leases rest upon.
         self.since_leader = 0
         # The driver's monotonic clock when it last told: never ahead of the truth.
         self.clock_us = 0
-        # Until when a quorum keeps from electing anybody else, by that clock.
-        self.lease_until_us = 0
-        # TIMEOUT_NOW was sent in this term and may arrive at any time in it: no lease is worth anything any more.
-        self.lease_void = False
         # Nothing to do until something comes: ticks are not counted.
         self.quiesced = False
         # For how many ticks a leader's group has had nothing to do.
@@ -118,17 +101,25 @@ class State:
         self.hanging_ticks = 0
         self.outbox: Final = Outbox()
         # Half of the numbers are left to count through.
-        self.reads: Final = Reads(config.random.randrange(1, 1 << 62))
+        first_number = config.random.randrange(1, 1 << 62)
+        replication.open(config, self.term, first_number)
+        replication.set_snapshot(0 if self.snapshot is None else self.snapshot.index)
+        self.reads: Final = PendingReads(replication)
+        self.lease: Final = LeaderLease(first_number, config.lease_us)
+        # The log's positions when the timers last accounted for them.
+        self.seen_last_index = self.seen_persisted_index = self.log.last_index
         # The last term and vote that a Ready has carried, those that are durable, and those on their way there.
         self.announced = HardState(self.term, self.vote, hard_state.commit)
         self.durable_term = self.term
         self.durable_vote = self.vote
-        self._announcements: deque[tuple[int, int, int]] = deque()
+        self._announcements: deque[tuple[int, int, int, int]] = deque()
         self.last_write = 0
         self.last_persisted = 0
-        # Of what others wrote while the log was lent to them: numbers as if a Ready had carried it, and where each ends.
-        self.lent_writes: deque[tuple[int, int]] = deque()
         self._draw_timeout()
+
+    @property
+    def progress(self) -> dict[int, Progress]:
+        return self.replication.progress
 
     # What is durable.
 
@@ -153,12 +144,12 @@ class State:
     @property
     def must_sync(self) -> bool:
         """Whether something in memory must become durable and no Ready has carried it."""
-        return self.log.has_unannounced or (self.term, self.vote) != (self.announced.term, self.announced.vote)
+        return self.installing is not None or (self.term, self.vote) != (self.announced.term, self.announced.vote)
 
     def announce(self, number: int) -> None:
-        """The Ready `number` carries term and vote as they are."""
-        self.last_write = number
-        self._announcements.append((number, self.term, self.vote))
+        """The Ready `number` carries term, vote and snapshot as they are."""
+        snapshot, self.installing, self.last_write = self.installing, None, number
+        self._announcements.append((number, self.term, self.vote, 0 if snapshot is None else snapshot.index))
 
     def persisted(self, number: int) -> None:
         """Writes up to `number` are durable."""
@@ -167,8 +158,9 @@ class State:
             self.hanging_ticks = 0
         self.last_persisted = max(self.last_persisted, number)
         while self._announcements and self._announcements[0][0] <= number:
-            _, self.durable_term, self.durable_vote = self._announcements.popleft()
-        self.log.persisted(number)
+            _, self.durable_term, self.durable_vote, snapshot_index = self._announcements.popleft()
+            self.log.snapshot_persisted(snapshot_index)
+        self.replication.term_persisted(self.durable_term)
         self.outbox.persisted(number)
 
     # Messages.
@@ -182,12 +174,10 @@ class State:
         log_index: int = 0,
         log_term: int = 0,
         commit: int = 0,
-        entries: EntrySpan | None = None,
         reject: bool = False,
         reject_hint: int = 0,
         context: int = 0,
         priority: int = 0,
-        members: Members | None = None,
     ) -> None:
         """Queue a message; its term is this node's unless given."""
         message = Message(
@@ -198,18 +188,27 @@ class State:
             log_index=log_index,
             log_term=log_term,
             commit=commit,
-            entries=entries,
             reject=reject,
             reject_hint=reject_hint,
             context=context,
             priority=priority,
-            members=members,
-            changes=() if entries is None else self.log.changes_within(entries.first, entries.end),
         )
         # Whatever speaks for a term waits until that term is durable: else a crash could make this node say the
         # opposite in an older one. A request for a pre-vote speaks for a term that nobody has entered yet.
         unstable_term = self.term != self.durable_term and kind is not MessageKind.REQUEST_PRE_VOTE
-        self.outbox.put(message, unstable_term or kind in _ASSERTS_LOG_OR_VOTE)
+        self.outbox.put(message, unstable_term or kind in _ASSERTS_VOTE)
+
+    def send_replicated(self, messages: Iterable[MessageFields]) -> None:
+        """Queue messages of `replication`, which has already waited for all that they assert."""
+        for number, to, term, index, log_term, commit, entries, reject, hint, context, changes in messages:
+            kind, members = MessageKind(number), None
+            if kind is MessageKind.INSTALL_SNAPSHOT:
+                assert self.snapshot is not None
+                index, log_term, members = self.snapshot.index, self.snapshot.term, self.snapshot.members
+            message = Message(
+                kind, self.id, to, term, index, log_term, commit, entries, reject, hint, context, 0, members, changes
+            )
+            self.outbox.put(message, asserts_memory=False)
 
     # Roles.
 
@@ -217,14 +216,14 @@ class State:
         """Follow `leader` (``NO_NODE``: nobody yet) in `term`."""
         self._reset(term)
         self.role = Role.FOLLOWER
-        self.leader = leader
+        self._set_leader(leader)
 
     def become_pre_candidate(self) -> None:
         """Ask around. Term and vote stay as they are (thesis §9.6)."""
         check(self.role is not Role.LEADER, "a leader does not campaign")
         self.role = Role.PRE_CANDIDATE
         self.votes = {}
-        self._set_no_leader()
+        self._set_leader(NO_NODE)
 
     def become_candidate(self) -> None:
         """Enter the next term and vote for oneself (Raft §5.2)."""
@@ -234,43 +233,34 @@ class State:
         self.vote = self.id
 
     def become_leader(self) -> None:
-        """Lead the term that was won. The no-op is `leader`'s to append."""
+        """Lead the term that was won, and append its no-op (Raft §8)."""
         check(self.role is Role.CANDIDATE, f"a {self.role.value} does not become leader")
         check(self.own_vote_durable, f"term {self.term} is not durable here")
         self._reset(self.term)
         self.role = Role.LEADER
         self.leader = self.id
-        for member in self.membership.all:
-            self.add_progress(member)
-        own = self.progress[self.id]
-        own.match_index = self.log.persisted_index
-        own.become_replicate()
-        own.next_index = self.log.last_index + 1
-        own.recent_active = True
-        self.noop_index = self.log.last_index + 1
-        self.pending_change_index = self.noop_index
+        self.replication.lead(self.membership.members)
+        self.pending_change_index = self.replication.noop_index
 
-    def add_progress(self, member: int) -> None:
-        """Begin to look after `member` as its leader."""
-        inflights = Inflights(self.config.inflight_messages_max, self.config.inflight_bytes_max)
-        self.progress[member] = Progress(self.log.last_index + 1, inflights)
+    def set_transferee(self, node: int) -> None:
+        """Transfer the leadership to `node`, or end the transfer (``NO_NODE``). No entry is taken in meanwhile."""
+        self.transferee, self.sent_timeout_now = node, False
+        self.replication.set_transferring(node != NO_NODE)
 
     def follow(self, leader: int) -> None:
         """A message of this term's leader came: the lease runs anew (Raft §5.2)."""
         check(self.role is Role.FOLLOWER, f"a {self.role.value} does not follow")
-        self.leader = leader
+        if leader != self.leader:
+            self._set_leader(leader)
         self.election_elapsed = 0
         self.since_leader = 0
 
-    def wake(self, *, briefly: bool = False) -> None:
-        """Something came, or the leader's node may be gone: time counts again, from now on.
-
-        `briefly`: it was a read, which leaves nothing to be done, and seldom comes alone.
-        """
+    def wake(self) -> None:
+        """Count time again: something has happened, or the leader's node may be gone."""
         if not self.quiesced:
             return
         self.quiesced = False
-        self.idle_ticks = max(0, self.config.quiesce_ticks - 2 * self.config.heartbeat_ticks) if briefly else 0
+        self.idle_ticks = 0
         self.election_elapsed = 0
         # The next tick shows the peers that the leader is there.
         self.heartbeat_elapsed = self.config.heartbeat_ticks
@@ -281,7 +271,7 @@ class State:
     def forget_leader(self) -> None:
         """Follow nobody, in the same term: free to vote at once."""
         check(self.role is Role.FOLLOWER, f"a {self.role.value} has no leader to forget")
-        self._set_no_leader()
+        self._set_leader(NO_NODE)
 
     def grant(self, candidate: int) -> None:
         """Vote for `candidate` in this term, and give it time to win."""
@@ -316,15 +306,19 @@ class State:
         return self.config.lease_reads and self.since_leader < self.config.election_ticks
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """Take over `meta` in the place of this log and membership."""
-        self.log.restore(meta)
+        """The log has restarted after the leader's snapshot `meta`."""
         self.membership = Membership(meta.members)
+        self.installing = meta
+        self.set_snapshot(meta)
+
+    def set_snapshot(self, meta: SnapshotMeta) -> None:
         self.snapshot = meta
+        self.replication.set_snapshot(meta.index)
 
     @property
     def backlog(self) -> int:
         """See `Raft.backlog`."""
-        return max(0, self.due_index - self.log.applied_index) if self.behind else 0
+        return self.replication.backlog
 
     @property
     def priority(self) -> int:
@@ -342,30 +336,22 @@ class State:
         if term != self.term:
             self.term = term
             self.vote = NO_NODE
-        self._set_no_leader()
+        self._set_leader(NO_NODE)
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
         self._draw_timeout()
         self.votes = {}
-        if self.role is Role.LEADER:
-            self.outbox.drop_appends()
-            for read in self.reads.drop_leading(self.id):
-                self.send(MessageKind.READ_INDEX_RESPONSE, read.requester, reject=True, context=read.request)
-        self.progress = {}
-        self.noop_index = 0
         self.pending_change_index = 0
         self.transferee = NO_NODE
         self.summoned = False
-        self.lease_until_us = 0
-        self.lease_void = False
-        self.reads.rounds.clear()
+        self.lease.reset()
         self.quiesced = self.doubts_quorum = False
         self.idle_ticks = 0
 
-    def _set_no_leader(self) -> None:
-        """Whom this node followed it no longer follows; what it asked that leader is void."""
-        self.leader = NO_NODE
-        self.reads.drop_forwarded()
+    def _set_leader(self, leader: int) -> None:
+        """From here on no other thread changes the log for the previous leader or term, and pending reads fail."""
+        self.leader = leader
+        self.replication.follow(self.term, leader)
 
     def _draw_timeout(self) -> None:
         least = self.config.election_ticks

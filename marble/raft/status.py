@@ -5,8 +5,7 @@ Rule 1: looking changes nothing, but for the two timers that may be set to make 
 
 from __future__ import annotations
 
-from marble.raft.log import RaftLog
-from marble.raft.progress import Progress
+from marble._core.replication import Progress, RaftLog, Replication
 from marble.raft.state import State
 from marble.types import HardState, Members, Role, SnapshotMeta
 
@@ -75,7 +74,7 @@ class RaftStatus:
     @property
     def lease_until_us(self) -> int:
         """Until when, on this leader's monotonic clock, reads by lease may be answered; 0 if not at all."""
-        return self._state.lease_until_us
+        return self._state.lease.until_us
 
     @property
     def votes(self) -> dict[int, bool]:
@@ -86,6 +85,11 @@ class RaftStatus:
     def hard_state(self) -> HardState:
         """What it must remember over a crash, as it is in memory."""
         return self._state.hard_state
+
+    @property
+    def replication(self) -> Replication:
+        """Takes entries in, and tells which are to be written and applied."""
+        return self._state.replication
 
     @property
     def log(self) -> RaftLog:

@@ -1,41 +1,41 @@
-"""What the core decides, carried out in the order that makes it safe, in steps that several threads may share.
+"""Carries out the decisions of one group's Raft core, in the order that makes them safe.
 
-Rule 1, the durability rule, is kept here and nothing else decides order. Of one Ready:
+The durability rule: nothing that asserts a term or a vote leaves the node before that is on the disk. For each Ready:
 
-1. `Driver.begin` sends ``messages`` and hands hard state and entries to the log;
-2. whoever drives syncs the log, once for all groups that have begun;
-3. only then `Driver.persisted` sends ``messages_after_persist`` (votes granted, append acknowledgements);
-4. ``committed`` is applied by an `ApplyJob`, and `Driver.finish_apply` tells the core.
+1. `Driver.begin` sends ``messages`` and hands the hard state to the log;
+2. the caller syncs the log, once for all groups;
+3. only then `Driver.persisted` sends ``messages_after_persist``, and lets the replicator write entries of the new term.
 
-Between 1 and 3 further Readys may begin, and their writes share a later sync; 4 runs beside all of it, since the core
-hands out as committed only what is durable here.
+Further Readys may begin between 1 and 3. The group's `Replicator` writes and acknowledges entries, and applies small ones.
+The rest is applied by an `ApplyJob`.
 
-There is no thread, clock or socket here: the node and the simulator drive the same code. A step that raises has left the
-disk in doubt; whoever drives stops this node (a failed sync is never retried).
+There is no thread, clock or socket here: the node and the simulator drive the same code. A step that raises leaves the disk
+in doubt, and the caller stops the node. A failed sync is never retried.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from concurrent.futures import Future
+from dataclasses import dataclass, field
 from typing import Final
 
-import pyarrow as pa
-
-from marble._core.raft import Proposal, build_entries
+from marble._core.node import Replicator
+from marble._core.raft import Proposal
 from marble.config.members import check_endpoints, encode_members
-from marble.errors import InvariantError, ProtocolError, UnavailableError, UsageError, check
+from marble.errors import ProtocolError, UnavailableError, UsageError, check
 from marble.logstore.snapshots import SnapshotStore
 from marble.model.features import creation_level
 from marble.model.machine import FeatureMachine, HealingMachine, Pace, StateMachine
 from marble.raft.core import Raft
-from marble.raft.messages import MembershipProposed, Message, MessageKind, ReadState, RoleChanged
+from marble.raft.messages import Message, MessageKind, ReadState, RoleChanged
 from marble.raft.terms import VOTE_REQUESTS
+from marble.replica.buffered_log import BufferedLog
 from marble.replica.cluster_clock import ClusterClock, NodeClocks
 from marble.replica.compactor import Compactor
+from marble.replica.futures import Committed, Offer
 from marble.replica.jobs import (
-    Applied,
     ApplyJob,
     CompactJob,
     Due,
@@ -47,11 +47,9 @@ from marble.replica.jobs import (
     ScrubJob,
     WriteJob,
 )
-from marble.replica.lending import Lending
 from marble.replica.message_sender import MessageSender, Send
 from marble.replica.snapshot_policy import SnapshotPolicy
 from marble.replica.snapshots import Snapshots
-from marble.replica.staging import StagedEntries
 from marble.transport.wire.codec import Envelope
 from marble.types import Change, ChangeKind, EntryKind, HardState, Members, Position, Role, SnapshotMeta, Transition
 
@@ -60,7 +58,8 @@ from marble.types import Change, ChangeKind, EntryKind, HardState, Members, Posi
 class Outcome:
     """What was given to those who wait above: each list in the order in which it happened."""
 
-    applied: list[Applied] = field(default_factory=list)
+    applied_entries: int = 0
+    applied_bytes: int = 0
     reads: list[ReadState] = field(default_factory=list)
     events: list[RoleChanged] = field(default_factory=list)
     snapshots: list[int | Exception] = field(default_factory=list)
@@ -76,7 +75,7 @@ LITTLE_BYTES: Final = 1 << 20
 """What is less than both is not worth a call of the machine, unless somebody waits for it."""
 
 PASSED_TICKS_MAX: Final = 4
-"""So many in a row: what a borrower has committed is to be applied soon."""
+"""So many in a row: a follower applies what is committed at its next tick."""
 
 BACKLOG_STEP: Final = 2000
 """Entries of a backlog that one job applies: the node's other groups wait meanwhile."""
@@ -90,16 +89,15 @@ _OF_SNAPSHOTS: Final = frozenset({MessageKind.INSTALL_SNAPSHOT, MessageKind.SNAP
 class Driver:
     """Drives one Raft group of one node. Not thread-safe: one thread owns it.
 
-    - An entry is staged from the moment the core may take it until the log has it; staging never outlives a `begin`.
     - Writes are begun and persisted in the order of their numbers.
-    - ``machine.applied_index == raft.applied_index`` while no apply job is out; one at most is.
+    - ``machine.applied_index == raft.applied_index`` while nothing is being applied. One job at most is out.
 
     Parameters
     ----------
     group
         Number of the group, stamped on every entry and message.
     raft
-        The core. The driver is the only one to call it.
+        The core, whose ``replication`` is a `Replicator`. Only the driver calls it.
     log
         The node's log, shared with other groups.
     machine
@@ -119,8 +117,6 @@ class Driver:
         Slows down the writing of snapshots and of the machine's files.
     scrub_ticks
         How long one round of checking all of the machine's files takes; 0: there is none.
-    lending
-        Lends the end of the log while nothing changes. None: nobody borrows it.
     """
 
     def __init__(
@@ -138,18 +134,19 @@ class Driver:
         clocks: NodeClocks | None = None,
         pace: Pace | None = None,
         scrub_ticks: int = 0,
-        lending: Lending | None = None,
     ) -> None:
         self.group = group
-        self.lending = lending
         self.raft = raft
+        assert isinstance(raft.replication, Replicator)
+        self.replicator = raft.replication
         self.machine = machine
         self._healing = machine if isinstance(machine, HealingMachine) else None
         self.outcome = Outcome()
         self._leaving = False
         self.strangers: set[int] = set()
         """Who asked for votes and is no member: it may have been removed while it was away."""
-        self._sender = MessageSender(group, raft, log, send)
+        self._entries = BufferedLog(self.replicator, log)
+        self._sender = MessageSender(group, raft, self._entries, send)
         self.compactor = Compactor(group, machine, pace, scrub_ticks, store)
         self.snapshots = (
             None
@@ -166,28 +163,20 @@ class Driver:
         self._peers: dict[int, str] = {}
         self._peers_state: tuple[object, ...] = (None, None, None)
         """What `_peers` follows from."""
-        self._offered: tuple[Position, Mapping[int, str]] | None = None
-        """The membership that this leader proposed last, and where it was told that nodes of it are reached."""
-        self._staged = StagedEntries(raft)
+        self._change: tuple[Mapping[int, str], Future[Committed] | None] = ({}, None)
+        """The endpoints and the future of the membership change that is being proposed."""
         self._waiting: deque[tuple[int, Sequence[Message]]] = deque()
         """(number of a write under way, what may be sent when it is durable), oldest first."""
         self._persisted = 0
-        self._committed_end = raft.applied_index + 1
-        """Index after the last entry that the core has handed out as committed."""
         self._applying: MachineJob | None = None
         self._passed_ticks = 0
         """Since the last `tick`."""
         self._full_ticks = 0
         """For how many this node has led with a full disk."""
-        self._incomplete = False
-        """Whether files are missing since before this node had a vote, as when it had left the group and comes back."""
-        self._incomplete_since = self._withheld = 0
-        """Where the log ended then, and the first change of members behind that, if there is one."""
-        self._owed: Message | None = None
-        """The last acknowledgement that was lowered for that. A leader that has sent a snapshot does not ask for it again."""
         self._note_missing()
         self._again = 0
         """Where the entries end that the machine could not apply to the end. They come again, no fewer: some of them were done."""
+        self.replicator.start(self, machine.applier)
 
     @property
     def endpoints(self) -> dict[int, str]:
@@ -209,31 +198,27 @@ class Driver:
             self._peers_state, self._peers = state, {**others, **self.endpoints}
         return self._peers
 
-    def propose(self, proposals: Sequence[Proposal]) -> Position:
-        """Offer `proposals` to the core, as consecutive entries.
+    def propose(self, offers: Sequence[Offer]) -> Position:
+        """Append `offers` as consecutive entries, and return the position of the first. `Replicator` replies to them.
 
-        Returns the position of the first; the others follow at the next indexes of the same term. Raises NotLeaderError or
-        UnavailableError, and then none of them is in the log.
+        Raises NotLeaderError or UnavailableError, and then none of them is in the log.
         """
-        proposals = [self._with_level(each) if each.kind is EntryKind.CREATE_TABLE else each for each in proposals]
-        sizes = [proposal.nbytes for proposal in proposals]
-        if self.lending is not None and self.lending.takes_proposals():
-            self.raft.check_proposal(sizes)
-            return self.lending.propose(proposals, self.time_us())
-        first = self.raft.propose(sizes)
-        self._staged.add(build_entries(self.group, first.index, first.term, proposals, self.time_us()))
-        return first
+        writes = [(self._with_level(offer.proposal), offer.future, offer.came) for offer in offers]
+        self.raft.check_proposal([proposal.nbytes for proposal, _, _ in writes])
+        return Position(self.replicator.propose(writes, self.time_us()), self.raft.term)
 
-    def _with_level(self, creation: Proposal) -> Proposal:
-        if not isinstance(self.machine, FeatureMachine) or not (level := creation_level(self.machine)):
-            return creation
-        return Proposal(creation.kind, level, creation.payload, creation.session, creation.sequence)
+    def _with_level(self, entry: Proposal) -> Proposal:
+        if entry.kind is not EntryKind.CREATE_TABLE or not isinstance(self.machine, FeatureMachine):
+            return entry
+        level = creation_level(self.machine)
+        return Proposal(entry.kind, level, entry.payload, entry.session, entry.sequence) if level else entry
 
     def propose_membership(
         self,
         changes: Sequence[Change],
         endpoints: Mapping[int, str] | None = None,
         transition: Transition = Transition.AUTO,
+        future: Future[Committed] | None = None,
     ) -> Position:
         """Offer a change of the membership to the core. See `Raft.propose_membership`.
 
@@ -241,6 +226,8 @@ class Driver:
         ----------
         endpoints
             Where nodes that come, or have moved, are reached, ``host:port`` by id. All members get to know it with the entry.
+        future
+            Gets the reply, as that of an offer does.
 
         Raises
         ------
@@ -263,9 +250,20 @@ class Driver:
         named = [change.node for change in changes]
         placed = {node for node in offered if named.count(node) == 1}
         rest = [each for each in changes if not (each.node in placed and each.node in same.get(each.kind, ()))]
-        position = self.raft.propose_membership(rest, transition, restate=len(rest) < len(changes))
-        self._offered = position, offered
-        return position
+        self._change = offered, future
+        try:
+            return self.raft.propose_membership(rest, transition, restate=len(rest) < len(changes))
+        finally:
+            self._change = {}, None
+
+    def own_entry(self, members: Members | None) -> tuple[Proposal, Future[Committed] | None]:
+        """The entry that the core appends, a membership or else a no-op, and the future that waits for it."""
+        if members is None:
+            return Proposal(EntryKind.NOOP, 0, None), None
+        offered, future = self._change
+        known = {**self._configured, **self._replicated, **offered}
+        payload = encode_members(members, {node: known[node] for node in members.all if node in known})
+        return Proposal(EntryKind.MEMBERSHIP, 0, payload), future
 
     def request_snapshot(self) -> None:
         """Take a snapshot soon; the outcome says when. Raises UsageError if it has no place."""
@@ -285,13 +283,11 @@ class Driver:
             message = self.snapshots.receive(envelope)
             # An offer may say where nodes are reached.
             self.outcome.members_changed |= envelope.message.kind is MessageKind.INSTALL_SNAPSHOT
-        elif envelope.batch is not None:
-            self._staged.add(envelope.batch)
         if message is not None:
             if message.kind in VOTE_REQUESTS and message.sender not in self.raft.members.all:
                 self.strangers.add(message.sender)
             self._clocks.hear(message)
-            self.raft.step(message)
+            self.raft.step(message, envelope.batch if message.entries else None)
             refused = message.kind is MessageKind.INSTALL_SNAPSHOT_RESPONSE and message.reject
             leads = self.raft.role is Role.LEADER and message.term == self.raft.term
             if refused and leads and self.snapshots is not None and self.snapshots.refused(message):
@@ -299,9 +295,7 @@ class Driver:
 
     def pass_tick(self, now_us: int = 0) -> bool:
         """Count a tick for which nothing is to be done here. Comes without `enter`: see `Raft.pass_tick`, also for False."""
-        busy = self._sender.has_late or (self.snapshots is not None and self.snapshots.busy)
-        if self.lending is not None and self.lending.heard:
-            self.raft.heard_leader()
+        busy = self.snapshots is not None and self.snapshots.busy
         if busy or self._passed_ticks >= PASSED_TICKS_MAX or not self.raft.pass_tick(now_us):
             return False
         self._passed_ticks += 1
@@ -310,7 +304,6 @@ class Driver:
     def tick(self, now_us: int = 0, lacks_space: bool = False) -> None:
         """One tick of the clock; see `Raft.tick`."""
         ticks, self._passed_ticks = self._passed_ticks + 1, 0
-        self._sender.post_late()
         self._full_ticks = self._full_ticks + 1 if lacks_space and self.raft.role is Role.LEADER else 0
         if self._full_ticks == FULL_TICKS:
             self._try_others()
@@ -338,19 +331,26 @@ class Driver:
         """Give the others an entry to write. A leader whose disk is full refuses all, and would never learn that theirs are not."""
         try:
             if len(self.raft.voters) > 1:
-                self.propose([Proposal(EntryKind.NOOP, 0, None)])
+                self.raft.check_proposal([0])
+                self.replicator.append_own(None)
         except UnavailableError:
             self._full_ticks = 0
 
-    @property
-    def at_rest(self) -> bool:
-        """Whether nothing that it has begun is under way: no write, and no job."""
-        return (
+    def freeze(self) -> bool:
+        """Let no other thread change the group any more, if nothing is in flight: no write, no job, no Ready."""
+        self.replicator.paused = True
+        self.replicator.settle(0, 0, self.time_us, False, None)
+        frozen = (
             self._applying is None
             and not self._waiting
+            and self.raft.persisted_index == self.raft.last_index
             and self.compactor.idle
             and (self.snapshots is None or self.snapshots.idle)
+            and not self.has_ready()
+            and self.replicator.begin_apply()
         )
+        self.replicator.paused = frozen or self._leaving
+        return frozen
 
     @property
     def applying(self) -> MachineJob | None:
@@ -369,48 +369,37 @@ class Driver:
 
     def set_leaving(self, leaving: bool) -> None:
         """Take no more entries and heartbeats, as if it had ended; or take them again. While others write it comes to no rest else."""
-        self._leaving = leaving
+        self._leaving = self.replicator.paused = leaving
         self._note_missing()
 
     def _note_missing(self) -> None:
+        """A replica without a vote must not get one while it lacks files: the replicas that have them could then leave."""
         if not self.lacks_files:
-            owed, self._owed, self._incomplete, self._withheld = self._owed, None, False, 0
-            if owed is not None and owed.term == self.raft.term:
-                self._post([owed])
-        elif not self._incomplete and self.raft.id not in self.raft.voters:
-            self._incomplete, self._incomplete_since = True, self.raft.last_index
-        if self.lending is not None:
-            self.lending.barred = self._incomplete or self._leaving
+            self.replicator.withhold_changes(False)
+        elif self.raft.id not in self.raft.voters:
+            self.replicator.withhold_changes(True)
 
     def _post(self, messages: Sequence[Message]) -> None:
-        """Send what the core says. Who lacks files acknowledges nothing from what may give it a vote on.
+        if messages:
+            self._sender.post(self._clocks.tell(messages))
 
-        Those who have them could go, or hand it the lead.
-        """
-        if self._incomplete:
-            changes = (index for index in self.raft.log.changes if index > self._incomplete_since)
-            self._withheld = self._withheld or next(changes, 0)
-            messages = [*map(self._withhold, messages)]
-        self._sender.post(self._clocks.tell(messages))
-
-    def _withhold(self, message: Message) -> Message:
-        if not (_acknowledges(message) and 0 < self._withheld <= message.log_index):
-            return message
-        self._owed = message
-        return replace(message, log_index=self._withheld - 1)
-
-    def enter(self) -> None:
-        """Something is to be given to this driver: see `marble.replica.lending.Lending.enter`."""
-        if self.lending is not None:
-            self.lending.enter()
-
-    def settle(self) -> None:
-        """It has been given all that there was: see `marble.replica.lending.Lending.settle`."""
-        if self.lending is not None:
-            self.lending.settle(self.time_us)
+    def enter(self) -> bool:
+        """Catch up with what other threads have done, before any other call. Returns whether they applied entries."""
+        self.raft.observe()
+        entries, nbytes = self.replicator.take_inline()
+        if entries:
+            self.machine.notify()
+            self.outcome.applied_entries += entries
+            self.outcome.applied_bytes += nbytes
+            if self.snapshots is not None:
+                self.snapshots.applied_inline(nbytes)
+        return entries > 0
 
     def has_ready(self) -> bool:
         """Whether `begin` would do anything."""
+        if self.raft.installing:
+            # A write of the old log must not reach the disk after the snapshot's position.
+            return not self.raft.log.writing
         return self.raft.has_ready() or self._may_install
 
     @property
@@ -418,7 +407,7 @@ class Driver:
         return self.snapshots is not None and self.snapshots.has_install and self._applying is None
 
     def begin(self) -> int:
-        """Take one Ready of the core: hand its entries to the log, send what may go at once, queue the rest.
+        """Take one Ready of the core: hand its hard state to the log, send what may go at once, queue the rest.
 
         Returns
         -------
@@ -426,35 +415,22 @@ class Driver:
             The number of the write that was handed to the log: a sync must follow, and then a call of `persisted`. 0 if
             nothing needs a sync.
         """
-        if self._may_install:
-            self.enter()
+        if self._may_install and self.replicator.begin_apply():
             self._step_install()
-            self.settle()
+            self.replicator.end_apply(0)
+        if self.raft.installing and self.raft.log.writing:
+            return 0
         ready = self.raft.ready()
-        for event in ready.events:
-            if event.noop_index:
-                noop = Proposal(EntryKind.NOOP, 0, None)
-                self._staged.add(build_entries(self.group, event.noop_index, event.term, [noop], self.time_us()))
-        for proposed in ready.memberships:
-            self._staged.add(self._membership_entry(proposed))
-        entries = self._staged.take(ready.append)
         if ready.snapshot is not None:
             self._install(ready.snapshot, ready.hard_state, ready.number)
-            if entries is not None:
-                self._log.append(self.group, None, entries)
-        elif entries is not None or ready.hard_state is not None:
-            self._log.append(self.group, ready.hard_state, entries)
+        elif ready.hard_state is not None:
+            self._log.append(self.group, ready.hard_state, None)
         self._post(ready.messages)
         if ready.number:
             self._waiting.append((ready.number, ready.messages_after_persist))
         else:
             # They assert nothing that is not durable already: the core holds back what does.
             self._post(ready.messages_after_persist)
-        if ready.committed is not None:
-            # The message is spelled out only then: this is passed with each turn.
-            if ready.committed.first != self._committed_end:
-                raise InvariantError(f"{ready.committed} leaves a gap to what was committed")
-            self._committed_end = ready.committed.end
         self.outcome.events.extend(ready.events)
         self.outcome.reads.extend(ready.reads)
         return ready.number
@@ -469,55 +445,69 @@ class Driver:
     @property
     def has_little_to_apply(self) -> bool:
         """Whether what is committed can wait for more to come, as far as memory goes."""
-        first, end = self.raft.applied_index + 1, self._committed_end
+        first, end = self.raft.applied_index + 1, self.raft.log.applicable_index + 1
         return end - first < LITTLE_ENTRIES and (first >= end or self.raft.log.bytes(first, end) < LITTLE_BYTES)
 
     def take_apply(self) -> MachineJob | None:
         """What the machine is to do next, to be run and then finished; None if there is nothing, or a job is out."""
-        if self._applying is not None:
+        if self._applying is not None or not self.replicator.begin_apply():
             return None
-        first, end = self.raft.applied_index + 1, self._committed_end
+        self._applying = self._next_job()
+        if self._applying is None:
+            self._end_apply()
+        return self._applying
+
+    def _next_job(self) -> MachineJob | None:
+        first, end = self.raft.applied_index + 1, self.raft.log.applicable_index + 1
         snapshots = self.snapshots
         if snapshots is not None:
             if snapshots.installing:
                 # The log no longer has what would be applied before.
-                self._applying = None if snapshots.has_install else snapshots.take_restore(self._persisted)
-                return self._applying
-            self._applying = snapshots.repair.take_rebuild(end)
-            if self._applying is not None:
-                return self._applying
+                return None if snapshots.has_install else snapshots.take_restore(self._persisted)
+            if (rebuild := snapshots.repair.take_rebuild(end)) is not None:
+                return rebuild
             end = first if snapshots.repair.stalled else end
         if first < end or (snapshots is not None and snapshots.overdue):
             due = Due() if snapshots is None or first < self._again else snapshots.due()
             end = min(end, first + BACKLOG_STEP) if self.raft.backlog else end
             end = self._again if first < self._again else end
             nbytes = self.raft.log.bytes(first, end)
-            self._applying = ApplyJob(self.group, self._log, self.machine, first, end, nbytes, due, bool(snapshots))
-        return self._applying
+            return ApplyJob(self.group, self._entries, self.machine, first, end, nbytes, due, bool(snapshots))
+        return None
+
+    def _end_apply(self) -> None:
+        """Let committing threads apply entries, up to where the next snapshot is due."""
+        snapshots = self.snapshots
+        if self._again or (snapshots is not None and (snapshots.installing or snapshots.repair.stalled)):
+            self.replicator.end_apply(0)
+        else:
+            self.replicator.end_apply(max(0, (Due() if snapshots is None else snapshots.due()).index - 1))
 
     def finish_apply(self, job: MachineJob) -> None:
         """`job` has run: tell the core, and those who wait."""
         check(job is self._applying, "a job of the machine finished that is not out")
         self._applying = None
+        self.replicator.catalog_version = self.machine.catalog_version
+        self._note_applied(job)
+        self._end_apply()
+
+    def _note_applied(self, job: MachineJob) -> None:
         if isinstance(job, RestoreJob):
             assert self.snapshots is not None
             self.snapshots.restored(job)
             self._replicated = dict(job.info.endpoints)
             self.outcome.members_changed = True
-            self.raft.applied(job.info.index)
+            self._skip_to(job.info.index)
             return
         if isinstance(job, RebuildJob):
             assert self.snapshots is not None
             if self.snapshots.rebuilt(job):
                 # As if the entries up to there had been applied, all at once.
-                if self.lending is not None:
-                    self.lending.skipped()
                 self._replicated = dict(job.info.endpoints)
                 self.outcome.members_changed = True
                 # No peer may have the file that the entries between need: who joined or left in them is known from here alone.
                 self.raft.apply_membership(job.info.members)
-                self._sender.post_late()
-                self.raft.applied(job.info.index)
+                self._skip_to(job.info.index)
             if job.error is None:
                 self.snapshots.want(renew=True)
             return
@@ -526,15 +516,18 @@ class Driver:
             self._replicated = dict(applied.endpoints)
             self.outcome.members_changed = True
             self.raft.apply_membership(applied.members)
-        if job.memberships:
-            # A leader that removed itself says nothing any more after this, and who stops it now must leave behind a group
-            # that knows of the removal: two nodes of which one went could not elect the other.
-            self._sender.post_late()
-        if job.applied is not None:
-            self.outcome.applied.append(job.applied)
-            self.raft.applied(job.first + len(job.applied.results) - 1)
+        if job.results:
+            self.raft.applied(job.first + len(job.results) - 1)
+            self.replicator.complete(job.first, job.results)
+            self.outcome.applied_entries += len(job.results)
+            self.outcome.applied_bytes += job.applied_bytes
         if self.snapshots is not None:
             self.snapshots.applied(job, self._replicated)
+
+    def _skip_to(self, index: int) -> None:
+        """A snapshot has taken the place of the entries up to `index`, so they have no results."""
+        self.raft.applied(index)
+        self.replicator.complete(index + 1, ())
 
     def take_snapshot(self) -> FileJob | None:
         """What is to be done with files of snapshots next, to be run and then finished; None as for `take_apply`."""
@@ -577,21 +570,7 @@ class Driver:
         assert self.snapshots is not None
         self._log.start_after(self.group, meta.index, meta.term, hard_state)
         self.snapshots.install(meta, number)
-        self._committed_end = meta.index + 1
 
     def time_us(self) -> int:
         """What time it is for entries that this node takes in."""
         return self._clock.time_us(self.raft.members.voters)
-
-    def _membership_entry(self, proposed: MembershipProposed) -> pa.RecordBatch:
-        known = {**self._configured, **self._replicated}
-        if self._offered is not None and self._offered[0] == Position(proposed.index, proposed.term):
-            known.update(self._offered[1])
-        members = proposed.members
-        payload = encode_members(members, {node: known[node] for node in members.all if node in known})
-        proposal = Proposal(EntryKind.MEMBERSHIP, 0, payload)
-        return build_entries(self.group, proposed.index, proposed.term, [proposal], self.time_us())
-
-
-def _acknowledges(message: Message) -> bool:
-    return message.kind is MessageKind.APPEND_ENTRIES_RESPONSE and not message.reject

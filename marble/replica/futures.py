@@ -1,23 +1,15 @@
-"""What callers have been promised: the futures of proposals and reads, from when the core takes them until decided.
-
-Rule 1: every future that comes in here goes out decided, exactly once: with its answer, with an error that says what is
-known, or, when the engine ends, with that. A proposal is known to have failed only when an entry of a later term is
-committed at its index or before it: then no entry of its term can follow (Log Matching, §5.3; terms never fall along a
-log). Until then its outcome is open, whoever leads.
-
-Not thread-safe: the engine thread owns it.
-"""
+"""Proposals on their way to the engine, and the futures of reads that wait there."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from marble._core.node import QueuedWrite
 from marble._core.raft import Proposal
-from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
-from marble.model.machine import Result
+from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.raft.messages import ReadState
 from marble.runtime.settling import EngineFuture
 from marble.types import EntryKind
@@ -74,17 +66,10 @@ class Offer(NamedTuple):
     """
 
     proposal: Proposal
-    future: Future[Committed]
+    future: Future[Committed] | QueuedWrite
     term: int | None
     lane: OfferStream | None = None
     came: float | None = None
-
-
-@dataclass(slots=True)
-class _Write:
-    term: int
-    future: Future[Committed]
-    deadline: float
 
 
 @dataclass(slots=True)
@@ -134,15 +119,14 @@ def then[A, B](
     return answer
 
 
-class PendingFutures:
-    """Futures of proposals by index, and of reads by request number.
+class ReadFutures:
+    """Futures of reads, by request number. Each ends exactly once. The engine thread owns it.
 
-    - Several proposals may wait at one index: this node led, lost the lead, and led again. At most one of them comes true.
-    - A read is known to the core under one number at a time; an answer to an older number no longer counts.
+    A read is known to the core under one number at a time; an answer to an older number no longer counts.
 
     Parameters
     ----------
-    write_timeout_s, read_timeout_s
+    read_timeout_s
         How long one may stay undecided.
     ask
         Asks the core for a read index under a new number; by lease if the second argument says so.
@@ -155,7 +139,6 @@ class PendingFutures:
 
     def __init__(
         self,
-        write_timeout_s: float,
         read_timeout_s: float,
         ask: Callable[[int, bool], None],
         ask_again_ticks: int,
@@ -163,22 +146,13 @@ class PendingFutures:
     ) -> None:
         self.halted = ""
         """Why this node falls behind the others, if that is known."""
-        self._write_timeout_s = write_timeout_s
         self._read_timeout_s = read_timeout_s
         self._confirm_timeout_s = read_timeout_s if confirm_timeout_s is None else confirm_timeout_s
         self._leaderless_since: float | None = None
         self._ask = ask
         self._ask_again_ticks = ask_again_ticks
-        self._writes: dict[int, list[_Write]] = {}
         self._reads: dict[int, _Read] = {}
         self._next_request = 1
-        self._applied_term = 0
-
-    def add_writes(self, first: int, term: int, futures: Iterable[Future[Committed]], now: float) -> None:
-        """The core took these proposals at `first` and the indexes after it, in `term`."""
-        deadline = now + self._write_timeout_s
-        for index, future in enumerate(futures, first):
-            self._writes.setdefault(index, []).append(_Write(term, future, deadline))
 
     def add_read(self, future: Future[int], now: float, lease: bool = False) -> None:
         """Ask the core for a read index; `lease`: one that rests on a lease will do."""
@@ -204,40 +178,7 @@ class PendingFutures:
     @property
     def any(self) -> bool:
         """Whether anybody waits."""
-        return bool(self._writes or self._reads)
-
-    @property
-    def has_writes(self) -> bool:
-        return bool(self._writes)
-
-    def applied(self, first: int, terms: Sequence[int], results: Sequence[Result]) -> None:
-        """These entries were applied here: whoever waits at their indexes, or in an older term, gets an answer."""
-        if not self._writes:
-            return
-        for index, (term, result) in enumerate(zip(terms, results, strict=True), first):
-            for write in self._writes.pop(index, ()):
-                if write.term != term:
-                    write.future.set_exception(_overtaken())
-                elif (error := result.error()) is not None:
-                    write.future.set_exception(error)
-                else:
-                    write.future.set_result(Committed(result.index or index, term, result.value))
-        if terms[-1] > self._applied_term:
-            self._applied_term = terms[-1]
-            self.end_passed(first, terms[-1])
-
-    def end_passed(self, first: int, term: int) -> None:
-        """An entry of `term` has taken effect here: writes of older terms that still wait from `first` on cannot. Before
-        `first` none would wait had not a snapshot taken the place of their entries: it may have them.
-        """
-        for index, writes in list(self._writes.items()):
-            if kept := [write for write in writes if write.term >= term and index >= first]:
-                self._writes[index] = kept
-            else:
-                del self._writes[index]
-            for write in writes:
-                if write.term < term or index < first:
-                    write.future.set_exception(_overtaken() if index >= first else _skipped(index, write.term))
+        return bool(self._reads)
 
     def answered(self, reads: Iterable[ReadState], applied_index: int) -> list[float]:
         """The core answered `reads`, and everything up to `applied_index` is applied here.
@@ -259,20 +200,9 @@ class PendingFutures:
                 begun.append(read.deadline - self._read_timeout_s)
         return begun
 
-    def expire(self, now: float) -> None:
-        """Once a tick: end what has waited too long, and repeat questions that were lost."""
-        for index in [index for index, writes in self._writes.items() if writes[0].deadline <= now]:
-            writes = self._writes.pop(index)
-            if late := [write for write in writes if write.deadline > now]:
-                self._writes[index] = late
-            for write in writes:
-                if write.deadline <= now:
-                    write.future.set_exception(
-                        OutcomeUnknownError(
-                            f"entry {index} of term {write.term} was not decided within {self._write_timeout_s:g} s: "
-                            "it may still be committed (no majority of the nodes, or a disk that is full or hangs?)"
-                        )
-                    )
+    def expire(self, now: float) -> bool:
+        """Once a tick: end reads that have waited too long, and ask again for others. Returns whether it asked again."""
+        asked = False
         for request, read in list(self._reads.items()):
             read.ticks += 1
             if not read.index and now - (read.deadline - self._read_timeout_s) >= self._confirm_timeout_s:
@@ -286,6 +216,8 @@ class PendingFutures:
             elif not read.index and read.ticks > self._ask_again_ticks:
                 del self._reads[request]
                 self._begin(read)
+                asked = True
+        return asked
 
     def refuse_reads(self, after: int, why: str) -> None:
         """End the reads that wait for an entry behind `after`, or for an answer: their question may wait for the disk, too."""
@@ -295,11 +227,7 @@ class PendingFutures:
 
     def abandon(self, gone: MarbleError) -> None:
         """The engine has ended because of `gone`: answer everyone who still waits."""
-        writes, self._writes = self._writes, {}
         reads, self._reads = self._reads, {}
-        for index, waiting in writes.items():
-            for write in waiting:
-                write.future.set_exception(stopped_before(index))
         for read in reads.values():
             read.future.set_exception(gone)
 
@@ -314,18 +242,3 @@ class PendingFutures:
         read.ticks = 0
         self._reads[request] = read
         self._ask(request, read.lease)
-
-
-def stopped_before(index: int) -> OutcomeUnknownError:
-    """For who waits for the entry at `index` when the engine ends."""
-    return OutcomeUnknownError(f"the node stopped before entry {index} was decided")
-
-
-def _skipped(index: int, term: int) -> OutcomeUnknownError:
-    return OutcomeUnknownError(
-        f"a snapshot has taken the place of entry {index} of term {term}: it may have been committed"
-    )
-
-
-def _overtaken() -> UnavailableError:
-    return UnavailableError("another leader took over before the write was replicated: nothing was written; retry")

@@ -16,21 +16,20 @@ Pure like the driver: no thread, and no clock of its own.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 import pyarrow as pa
 
-from marble.errors import ProtocolError, UsageError
+from marble.errors import InvariantError, ProtocolError, UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.raft.terms import VOTE_REQUESTS
 from marble.replica.catch_up import CatchUpBudget
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
-from marble.replica.jobs import ApplyJob, CompactJob, FileJob, Log, MachineJob
-from marble.replica.lending import Borrower
+from marble.replica.jobs import CompactJob, FileJob, Log, MachineJob
 from marble.replica.log_length import LogLength
 from marble.replica.memtable_memory import MemtableMemory
 from marble.replica.message_sender import Send
@@ -58,11 +57,10 @@ LOGS_LOOKED_AT: Final = 128
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """A write of one group that a sync must make durable: the answer of `Driver.begin`; 0 if only `borrower` has something to write."""
+    """A write of one group that a sync must make durable: the answer of `Driver.begin`; 0 if it has only entries."""
 
     driver: Driver
     number: int
-    borrower: Borrower | None = None
 
 
 @dataclass(slots=True)
@@ -127,8 +125,6 @@ class Groups:
         self._touched: set[int] = set()
         self._held: set[int] = set()
         """Groups that have something to apply, and no memory for it."""
-        self._unsettled: set[int] = set()
-        """Groups whose core may have decided something since `settle`."""
         self._outgoing: dict[int, list[Envelope]] = {}
         self._awake: set[int] = set()
         self._asleep: dict[int, set[int]] = {}
@@ -143,7 +139,6 @@ class Groups:
         """All that sleep, and up to which tick they know how much time has passed."""
         self._beats: dict[int, _PeerHeartbeats] = {}
         self._ticks = self._leaderless_ticks = 0
-        self._extended = False
 
     def add(self, driver: Driver) -> None:
         """Take `driver` in. Raises UsageError if there is one of that group."""
@@ -157,7 +152,6 @@ class Groups:
             self._drivers = dict(sorted(self._drivers.items()))
         self._awake.add(driver.group)
         self._touched.add(driver.group)
-        self._unsettled.add(driver.group)
         self._note_memory(driver)
 
     def remove(self, group: int) -> None:
@@ -165,7 +159,6 @@ class Groups:
         self._drivers = {number: driver for number, driver in self._drivers.items() if number != group}
         self._awake.discard(group)
         self._touched.discard(group)
-        self._unsettled.discard(group)
         self._ailing.discard(group)
         self._sleep_counted_at.pop(group, None)
         self._held.discard(group)
@@ -186,24 +179,9 @@ class Groups:
         if driver is None:
             raise UsageError(f"this node has no group {group}, only {sorted(self._drivers)}")
         self._touched.add(group)
-        self._unsettled.add(group)
-        driver.enter()
+        if driver.enter():
+            self._note_memory(driver)
         return driver
-
-    def use_alone(self, group: int) -> Driver:
-        """The same, for who has no other driver in hand: those are settled first.
-
-        A stream has messages of many groups, and all of it waits for one that is held. That is to be for one step, not for those of all.
-        """
-        if self._unsettled != {group}:
-            self.settle()
-        return self.use(group)
-
-    def settle(self) -> None:
-        """Nothing more is given to the drivers for now. Comes before whatever takes long."""
-        unsettled, self._unsettled = self._unsettled, set()
-        for group in unsettled:
-            self._drivers[group].settle()
 
     @property
     def awake(self) -> frozenset[int]:
@@ -240,7 +218,7 @@ class Groups:
                 if len(self._early) < EARLY_MAX:
                     self._early[envelope.group] = self._ticks + self._election_ticks, envelope
             return False
-        self.use_alone(envelope.group).receive(envelope)
+        self.use(envelope.group).receive(envelope)
         return True
 
     def tick(self, now_us: int = 0, lacks_space: bool = False) -> None:
@@ -255,7 +233,7 @@ class Groups:
                 self._touched |= self.memory.spill(self._drivers)
         for group in sorted(self._awake | self._ailing):
             if lacks_space or not self._drivers[group].pass_tick(now_us):
-                self.use_alone(group).tick(now_us, lacks_space)
+                self.use(group).tick(now_us, lacks_space)
         self._ticks += 1
         if self._ticks % self._heartbeat_ticks == 0:
             self._send_beats()
@@ -281,7 +259,7 @@ class Groups:
                 del self._early[group]
             if group in self._drivers:
                 with contextlib.suppress(ProtocolError):  # It changed nothing.
-                    self.use_alone(group).receive(envelope)
+                    self.use(group).receive(envelope)
 
     def _look_after_files(self) -> None:
         if not self._unasked:
@@ -334,10 +312,10 @@ class Groups:
             self._beat(sorted({*nodes} - {self._node_id, *self._sleeping_followers()}), NO_LIFE)
 
     def _follow_clocks(self) -> None:
-        """Who borrows the log of a group that sleeps goes on from the time that he was told last."""
+        """The replicator of a quiesced group dates entries from the time that it was last told."""
         if self.clocks is not None and self.clocks.take_jump():
             for group in sorted(self._asleep.get(self._node_id, ())):
-                self.use_alone(group)
+                self.use(group)
 
     def _beat(self, peers: Iterable[int], life: int) -> None:
         beats = [Message(MessageKind.NODE_BEAT, self._node_id, peer, 0, context=life) for peer in peers]
@@ -383,42 +361,35 @@ class Groups:
         list of Write
             Those that need a sync: when it is done, hand them to `persisted`.
         """
-        writes = []
-        begun = False
-        self.settle()
-        for group in sorted(self._touched):
-            driver = self._drivers[group]
-            number, borrower = 0, None
+        drivers = [self._drivers[group] for group in sorted(self._touched)]
+        if not drivers:
+            self.flush()
+            return False, []
+        replicators = drivers[0].replicator.host
+        # The sync thread writes entries while they are sent. A group of one node has nothing to overlap with.
+        unwritten = {
+            driver.group
+            for driver in drivers
+            if driver.replicator.needs_write
+            and not (len(driver.raft.members.all) > 1 and replicators.request_sync(driver.replicator))
+        }
+        replicators.flush(driver.replicator for driver in drivers)
+        writes, begun = [], False
+        for driver in drivers:
+            number = 0
             if driver.has_ready():
-                begun = True
-                number = driver.begin()
-                self._unsettled.add(group)
-            if driver.lending is not None:
-                number = number or driver.lending.take_owed()
-                borrower = driver.lending.take_written()
-                self._extended |= driver.lending.take_extended()
-            if number or borrower is not None:
-                writes.append(Write(driver, number, borrower))
+                begun, number = True, driver.begin()
+            if number or driver.group in unwritten:
+                writes.append(Write(driver, number))
         self.flush()
-        self.settle()  # Some may have heard that a peer is not reached.
-        unsynced = []
-        for write in writes:
-            syncs_itself = write.borrower is not None and write.borrower.send()
-            if write.number or not syncs_itself:
-                unsynced.append(write)
-        return begun, unsynced
-
-    def take_extended(self) -> bool:
-        """Whether entries were written since the last call that the log has not been told of: they went by a borrower."""
-        extended, self._extended = self._extended, False
-        return extended
+        return begun, writes
 
     def persisted(self, writes: Iterable[Write]) -> None:
         """The log was synced after these began."""
         for write in writes:
-            # A group may have ended since that had no more to wait for: an earlier sync had what a borrower wrote.
+            # A group may have ended since that had no more to wait for: an earlier sync had its entries.
             if self._drivers.get(write.driver.group) is write.driver:
-                self.use_alone(write.driver.group).persisted(write.number)
+                self.use(write.driver.group).persisted(write.number)
         self.flush()
 
     def take_purged(self) -> bool:
@@ -450,11 +421,8 @@ class Groups:
         return bool(self._held)
 
     def finish_apply(self, job: MachineJob) -> None:
-        """`job` has run. Callers of a borrower hear of it first: they need nothing of what the core makes of it."""
-        lending = self._drivers[job.group].lending
-        if lending is not None and isinstance(job, ApplyJob) and job.applied is not None:
-            lending.applied(job.applied.first, job.applied.results)
-        driver = self.use_alone(job.group)
+        """`job` has run."""
+        driver = self.use(job.group)
         driver.finish_apply(job)
         self._note_memory(driver)
 
@@ -491,7 +459,6 @@ class Groups:
 
     def end_turn(self) -> list[Driver]:
         """The drivers that were touched since the last call: their outcomes are worth a look."""
-        self.settle()
         touched = [self._drivers[group] for group in sorted(self._touched)]
         self._touched.clear()
         for driver in touched:
@@ -524,14 +491,13 @@ class Groups:
                 del self._asleep[leader]
 
 
-def sync(log: Log, writes: Iterable[Write]) -> None:
+def sync(log: Log, writes: Sequence[Write]) -> None:
     """Make `writes` durable. Raises InvariantError if the disk fails: the node must then stop."""
-    owed = False
-    for write in writes:
-        if write.borrower is not None:
-            write.borrower.sync()
-        owed |= write.number > 0
-    if owed:
+    replicators = [*dict.fromkeys(write.driver.replicator for write in writes)]
+    if replicators and not replicators[0].host.sync(replicators):
+        log.sync()  # Raises with the reason.
+        raise InvariantError("the log could not be written: this node must stop")
+    if any(write.number for write in writes):
         log.sync()
 
 
@@ -545,6 +511,7 @@ def run_turn(groups: Groups, log: Log, files: bool = True) -> list[Driver]:
     busy = True
     while busy:
         busy, writes = groups.begin()
+        busy |= bool(writes)
         purged = groups.take_purged()
         sync(log, writes)
         if purged:

@@ -33,7 +33,13 @@ NEVER: Final = 2**63
 """More than any index or number of bytes."""
 
 
-class Log(Protocol):
+class EntrySource(Protocol):
+    """Reads entries, as `marble.logstore.log.Log.read` does."""
+
+    def read(self, group: int, first: int, end: int, bytes_max: int) -> pa.RecordBatch: ...
+
+
+class Log(EntrySource, Protocol):
     """What the driver needs of the durable log (`marble.logstore.log.Log` offers more)."""
 
     def append(self, group: int, hard_state: HardState | None, entries: pa.RecordBatch | None) -> None: ...
@@ -43,17 +49,6 @@ class Log(Protocol):
     def sync(self) -> None: ...
 
     def purge(self) -> int: ...
-
-    def read(self, group: int, first: int, end: int, bytes_max: int) -> pa.RecordBatch: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Applied:
-    """Entries that one call of apply took: ``results[i]`` belongs to ``first + i``, which was proposed in ``terms[i]``."""
-
-    first: int
-    terms: Sequence[int]
-    results: Sequence[Result]
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +76,15 @@ class ApplyJob:
     """
 
     def __init__(
-        self, group: int, log: Log, machine: StateMachine, first: int, end: int, nbytes: int, due: Due, may_stall: bool
+        self,
+        group: int,
+        log: EntrySource,
+        machine: StateMachine,
+        first: int,
+        end: int,
+        nbytes: int,
+        due: Due,
+        may_stall: bool,
     ) -> None:
         self.group = group
         self.first = first
@@ -90,8 +93,8 @@ class ApplyJob:
         self.nbytes = nbytes
         """At least as many bytes as the entries have that one call takes."""
         self.applied_bytes = 0
-        self.applied: Applied | None = None
-        """What was applied, if anything."""
+        self.results: Sequence[Result] = ()
+        """Of the entries from `first` on that were applied."""
         self.memberships: list[MembershipApplied] = []
         self.state: MachineState | None = None
         """The state behind the last entry, if that was due."""
@@ -117,9 +120,7 @@ class ApplyJob:
             for index in membership_changes(batch):
                 payload = payload_at(batch, index - self.first)
                 self.memberships.append(MembershipApplied(index, *decode_members(payload)))
-            span = entry_span(batch)
-            self.applied_bytes = span.bytes
-            self.applied = Applied(self.first, span.terms(), results)
+            self.applied_bytes, self.results = entry_span(batch).bytes, results
         due = self._due
         reached = self._machine.applied_index >= due.index or self.applied_bytes >= due.nbytes
         if reached or (due.full is not None and due.full()):

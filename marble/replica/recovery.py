@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from marble._core.raft import TermIndex
+from marble._core.replication import TermIndex
 from marble.errors import CorruptionError
 from marble.logstore.replay import GroupState
 from marble.logstore.snapshot_file import SnapshotInfo

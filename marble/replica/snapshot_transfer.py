@@ -15,11 +15,11 @@ from typing import Final
 
 import pyarrow as pa
 
+from marble._core.replication import Progress
 from marble.errors import ProtocolError, UnavailableError
 from marble.logstore.snapshot_file import SnapshotInfo
 from marble.logstore.snapshots import SnapshotStore
 from marble.raft.messages import Message, MessageKind
-from marble.raft.progress import Progress, ProgressState
 from marble.replica.fetcher import Fetch, Fetcher, Outcome
 from marble.replica.snapshot_policy import SnapshotPolicy
 from marble.transport.wire.codec import Envelope
@@ -195,7 +195,7 @@ class SnapshotTransfer:
     def tick(self, progress: Mapping[int, Progress]) -> list[int]:
         """A tick has passed. `progress` is the core's. Returns the peers that have stopped fetching what they were offered."""
         for peer in list(self._offered):
-            if peer not in progress or progress[peer].state is not ProgressState.SNAPSHOT:
+            if peer not in progress or progress[peer].state != "snapshot":
                 self.release(peer)
         self._expire(self._described)
         return self._expire(self._offered)

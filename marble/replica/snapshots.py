@@ -178,6 +178,13 @@ class Snapshots:
         distance = self._policy.distance
         return max((self.index // distance + 1) * distance, self._not_before)
 
+    def applied_inline(self, nbytes: int) -> None:
+        """Committing threads have applied `nbytes` of entries, without a job that would capture a full state."""
+        self._bytes += nbytes
+        self.applied_bytes += nbytes
+        full = self.due().full
+        self._wanted |= full is not None and full()
+
     def applied(self, job: ApplyJob, endpoints: Mapping[int, str]) -> None:
         """`job` has run, and the core knows. If it captured the state, that is to be written."""
         self.repair.stalled = job.stalled

@@ -66,7 +66,6 @@ class BackupActions:
         # What was acknowledged anywhere is to be in it.
         self._confirm()
         check_backup(self._machine.tables())
-        self._node.catch_up_all()
         token, files = self._node.checkpoints.make()
         try:
             check_backup(self._machine.tables())  # Partitions may have been made meanwhile.
@@ -101,7 +100,6 @@ class BackupActions:
                 lacking[group] = str(error)
         answer: dict[str, Any] = {"token": "", "files": {}}
         if applied:
-            self._node.catch_up_all()
             token, files = self._node.checkpoints.make(applied)
             answer = {"token": token, "files": files}
             answer["snapshots_us"] = self._node.checkpoints.snapshots_us(token, applied)

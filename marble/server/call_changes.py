@@ -1,20 +1,16 @@
-"""What small calls change: transactions, conditions and leases. The actions of these names check them alike.
-
-Rule 1: nothing waits here. What one message brings is offered to the log at once, and each call is answered when it has been applied.
-"""
+"""Checks calls that change something: transactions and leases. The Flight actions of these names share the checks."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 import pyarrow as pa
 
 from marble._core.lsm import tables_of_parts
-from marble._core.net import AWAIT_LEASE, ClientCalls
+from marble._core.node import AWAIT_LEASE, ClientCalls, Replicator
 from marble.errors import InvariantError, MarbleError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -22,13 +18,12 @@ from marble.model.joint_changes import StepKind
 from marble.model.leases import LEASES
 from marble.node.local import LocalBackend
 from marble.node.node import GROUP
-from marble.replica.futures import Committed
 from marble.runtime.deadlines import TIMEOUT_MAX_S
 from marble.server.action_bodies import AwaitLease
 from marble.server.bodies import aligned
 from marble.transport.port.authentication import demand, may
 from marble.transport.security.tokens import ANYWHERE, Access
-from marble.transport.wire.acks import Ack, Stamp, encode_ack
+from marble.transport.wire.acks import Ack, encode_ack
 from marble.transport.wire.json_values import decode_json
 from marble.types import EntryKind
 
@@ -57,22 +52,19 @@ class CallChanges:
         self._backend = backend
         self._context = context
 
-    def take(self, stream: ClientCalls, calls: Sequence[tuple[int, int, int, int, int, pa.Buffer]]) -> None:
-        """See `ClientCalls`."""
-        for number, kind, group, session, sequence, body in calls:
-            stamp = Stamp(session, sequence) if session else None
-            try:
-                demand(self._context, Access.WRITE, ANYWHERE)
-                backend = self._backend if group == GROUP else self._backend.replica_of(group)
-                if kind == AWAIT_LEASE:
-                    self._await_lease(backend, body, partial(stream.done, number, value=0))
-                else:
-                    self._begin(kind, backend, stamp, body).add_done_callback(partial(_tell, stream, number))
-            except MarbleError as error:
-                _refuse(stream, number, error)
-            except Exception as error:
-                _log.exception("a call of kind %d failed", kind)
-                _refuse(stream, number, InvariantError(f"{type(error).__name__}: {error}"))
+    def take(self, stream: ClientCalls, number: int, kind: int, group: int, body: pa.Buffer) -> None:
+        """Take a call that is neither a read, a write nor a subscriber's."""
+        try:
+            backend = self._writable(group)
+            if kind != AWAIT_LEASE:
+                raise UsageError(f"there is no call of kind {kind}")
+            self._await_lease(backend, body, partial(stream.done, number, value=0))
+        except Exception as error:
+            stream.failed(number, explain(error))
+
+    def _writable(self, group: int) -> LocalBackend:
+        demand(self._context, Access.WRITE, ANYWHERE)
+        return self._backend if group == GROUP else self._backend.replica_of(group)
 
     def _await_lease(self, backend: LocalBackend, body: pa.Buffer, tell: Callable[[bool], object]) -> None:
         demand_leases(self._context, backend.group, backend.machine)
@@ -81,15 +73,15 @@ class CallChanges:
             raise UnavailableError("this node does not lead: wait for the lease where you have asked for it")
         backend.machine.lease_lines.join(*asked, tell)
 
-    def _begin(self, kind: int, backend: LocalBackend, stamp: Stamp | None, body: pa.Buffer) -> Future[Committed]:
+    def check_call(self, kind: int, group: int, body: pa.Buffer) -> tuple[Replicator, pa.Buffer]:
+        """See `marble._core.node.WritesOwner`."""
+        backend = self._writable(group)
         if kind == EntryKind.LEASE:
             data = checked_lease(self._context, backend, body)
-        elif kind in payload.TOGETHER:
+        else:
             check_size(body, backend.entry_bytes_max)
             data = checked_transaction(self._context, backend, body, EntryKind(kind))
-        else:
-            raise UsageError(f"there is no call of kind {kind}")
-        return backend.propose(EntryKind(kind), 0, data, stamp=stamp)
+        return backend.node.replicator(group), data
 
 
 def check_size(body: bytes | pa.Buffer, limit: int) -> None:
@@ -153,13 +145,9 @@ def _check_parts(context: Any, backend: LocalBackend, parts: list[payload.Condit
             payload.check_operation(part, written)
 
 
-def _tell(stream: ClientCalls, number: int, done: Future[Committed]) -> None:
-    error = done.exception()
-    if error is None:
-        stream.done(number, done.result().index, done.result().value)
-    else:
-        _refuse(stream, number, error if isinstance(error, MarbleError) else InvariantError(repr(error)))
-
-
-def _refuse(stream: ClientCalls, number: int, error: MarbleError) -> None:
-    stream.failed(number, encode_ack(Ack.of_error(error)))
+def explain(error: Exception) -> bytes:
+    """The payload of the answer to a call that has failed."""
+    if not isinstance(error, MarbleError):
+        _log.error("a call failed", exc_info=error)
+        error = InvariantError(f"{type(error).__name__}: {error}")
+    return encode_ack(Ack.of_error(error))

@@ -17,7 +17,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.lsm import Reader
-from marble._core.net import Replicator, scan_small
+from marble._core.node import Replicator, scan_small
 from marble._core.rows import KeyCodec
 from marble.database.backend import check_scan
 from marble.errors import MarbleError, UnavailableError

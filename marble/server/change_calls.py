@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.net import ClientCalls
+from marble._core.node import ClientCalls
 from marble.errors import InvariantError, MarbleError, UnavailableError
 from marble.node.feed import LocalFetch
 from marble.node.local import LocalBackend

@@ -14,7 +14,7 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.net import ClientCalls
+from marble._core.node import ClientCalls
 from marble._core.plain import plain_table
 from marble._core.raft import encode_payload, touched_tables
 from marble.database.subscription import Subscription

@@ -209,8 +209,7 @@ class RunningServer:
             monitoring.show(PageData(backend, viewers.of, queries))
 
             node.start()
-            if node.fast_path is not None:
-                flight.take_fast_path(node.fast_path.serve, node.fast_path.break_stuck)
+            flight.take_fast_path(node.replication.serve, node.replication.break_stuck)
             flight.start(
                 node.receive,
                 groups,

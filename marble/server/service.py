@@ -59,7 +59,6 @@ from marble.server.change_streams import ChangeStreams
 from marble.server.client_streams import ClientStreams
 from marble.server.flight_sql import ACTIONS as SQL_ACTIONS
 from marble.server.flight_sql import FlightSql
-from marble.server.plain_writes import PlainWrites
 from marble.server.write_streams import WriteStreams, abroad, chunks_of
 from marble.sql.processes import QueryProcesses
 from marble.transport.link.pool import GroupClients
@@ -227,8 +226,6 @@ class TablesService:
 
         All other streams ask for each batch.
         """
-        if (replicator := self._node.replicator(self._backend.group)) is not None:
-            replicator.end_clients()
         self._client_streams.end()
 
     def ask_leader(self, name: str, body: bytes, authority: Authority = ()) -> bytes:
@@ -294,7 +291,6 @@ class TablesService:
             with self._streams.one():
                 self._client_streams.take_parts(context, name, reader, writer)
         else:
-            plain = PlainWrites(self._backend, name, reader, writer) if verb == wire.UPSERT else None
             with self._streams.one():
                 failure = self._writes.take(
                     context,
@@ -303,7 +299,6 @@ class TablesService:
                     reader,
                     lambda told: writer.write_metadata(pa.py_buffer(told)),
                     ACKS_MAX,
-                    plain,
                 )
             if failure is None:
                 self.check_running()
@@ -437,7 +432,6 @@ class TablesService:
         check_table_name(name)
         if at_index and (held := self._node.held_views.find(self._backend.group, name, at_index, time.monotonic())):
             return held
-        self._node.catch_up(self._backend.group)
         if consistency == "linearizable" and (at_index is None or at_index > self._machine.applied_index):
             self._confirm()
         if consistency == "linearizable" and at_index is None:

@@ -24,7 +24,6 @@ from marble.node.engine import NodeStoppedError
 from marble.node.local import ANSWER_MARGIN_S, LocalBackend
 from marble.replica.futures import Committed, OfferStream, then
 from marble.server.actions import may_forward
-from marble.server.plain_writes import PlainWrites
 from marble.transport.port.authentication import authority
 from marble.transport.port.put_receiver import PutReceiver, StreamEndedError, WriteRoutes
 from marble.transport.port.relay import Relays
@@ -88,11 +87,8 @@ class WriteStreams:
         reader: Any,
         answer: Callable[[bytes], None],
         acks_max: int = 1,
-        plain: PlainWrites | None = None,
     ) -> MarbleError | None:
-        """Take a stream of batches to its end, `plain` ones quickly, while `still` does not raise. What the first was told
-        that failed, if one did.
-        """
+        """Take a stream of batches to its end, while `still` does not raise. Returns the error of the first that failed."""
         name, verb = path
         wire.check_texts(reader.schema)
         write = self._backend.write_entry if verb == wire.UPSERT else self._backend.delete_entry
@@ -128,9 +124,7 @@ class WriteStreams:
         )
         whole = False
         with PutReceiver(name, routes, answer, acks_max) as receiver, self._listed(receiver):
-            chunks = chunks_of(reader)
-            chunk = next(chunks, None)
-            while chunk is not None:
+            for chunk in chunks_of(reader):
                 stamp = None
                 try:
                     rows = _measurable(chunk.data, f"table {name!r}")
@@ -140,10 +134,6 @@ class WriteStreams:
                     receiver.refuse(error)
                 else:
                     receiver.take(rows, stamp)
-                if plain is not None and stamp is not None and plain.worth_trying and receiver.wait_answered():
-                    chunk = plain.take(stamp, definition)
-                else:
-                    chunk = next(chunks, None)
             whole = True
         if receiver.fault is not None:
             raise receiver.fault

@@ -15,8 +15,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.raft import Proposal, slots_of_read
-from marble._core.rows import KeyCodec
+from marble._core.raft import Proposal
 from marble.errors import (
     ConditionError,
     CorruptionError,
@@ -30,7 +29,6 @@ from marble.lsm import payload
 from marble.model.conditions import ConditionKind
 from marble.replica.futures import Committed, promise
 from marble.testing.context import SimulationContext
-from marble.testing.fast_path import UNCOUNTED
 from marble.testing.history import History
 from marble.testing.ledger import Violation
 from marble.testing.node import SimulatedNode
@@ -203,18 +201,11 @@ class Client:
         elif operation.kind == "read":
             found: Future[int] = promise()
             found.add_done_callback(self._loop.guarded(partial(self._read, operation, number)))
-            node.read_index(operation.group, found, self._loop.chance(0.5), self._slots(operation))
+            node.read_index(operation.group, found, self._loop.chance(0.5))
         else:
             done: Future[Committed] = promise()
             done.add_done_callback(self._loop.guarded(partial(self._written, operation, number)))
             node.propose(operation.group, self._proposal(operation), done)
-
-    def _slots(self, read: Operation) -> list[int]:
-        """Which writes it waits for; none: all. Every fourth one is a scan, of which the client looks at one row."""
-        if not self._context.plan.row_reads:
-            return []
-        keys = KeyCodec(KEY_SCHEMA).encode(self._key(read.key)).to_pylist()
-        return slots_of_read(self._workload.tables[read.group], keys if read.number % 4 else None)
 
     def _proposal(self, operation: Operation) -> Proposal:
         if operation.kind == "create":
@@ -321,9 +312,7 @@ class Client:
             if operation.kind == "cas" and value is None:
                 self._workload.history.refuse(operation.number)
             else:
-                answer = (
-                    None if operation.kind == "write" or (operation.kind, value) == ("delete", UNCOUNTED) else value
-                )
+                answer = None if operation.kind == "write" else value
                 self._workload.history.answer(operation.number, answer, self._loop.now)
             self._learn(operation, value)
         self._loop.note(0, "client {}: {} at node {}: {}", self.number, operation, number, value)

@@ -61,7 +61,6 @@ class SimulationContext:
     models: dict[int, Model] = field(default_factory=dict)
     send: Callable[[int, int, list[Envelope]], bool] = lambda sender, to, envelopes: True
     reaches: Callable[[int, int], bool] = lambda sender, to: True
-    stamps: set[tuple[int, int, int]] = field(default_factory=set)
     creating_until_us: int = 0
 
     @property

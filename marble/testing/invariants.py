@@ -334,7 +334,7 @@ def message_is_true(ledger: Ledger, raft: Raft, message: Message, cores: Mapping
 
 
 def confirms_no_term_that_it_left(ledger: Ledger, node: int, term: int) -> None:
-    """A borrower's word confirms reads because its node can have voted in no later term (thesis §6.4)."""
+    """A CONFIRM_RESPONSE confirms reads because its node can have voted in no later term (thesis §6.4)."""
     later = ledger.expected_logs[node].hard_state.term
     hold(later <= term, f"node {node} confirms reads of term {term}, and its disk says term {later}")
 
@@ -427,13 +427,6 @@ def lines_keep_their_order(ledger: Ledger, first: int, sessions: Sequence[int], 
                 ledger.executed.get((session, sequence - step), index) < index,
                 f"write {sequence} of the line of session {session} was executed at {index}, and the one before it not yet",
             )
-
-
-def certain_takes_effect(ledger: Ledger, first: int, terms: Sequence[int], results: Sequence[Result]) -> None:
-    """What is answered when it is committed takes effect there, also if its leader does not live to apply it."""
-    for index, (term, result) in enumerate(zip(terms, results, strict=True), first):
-        if (index, term) in ledger.certain and (result.index or result.error_code is not None):
-            raise Violation(f"entry {index} was taken for certain, and gave {result}")
 
 
 def read_is_current(ledger: Ledger, node: int, began: int | None, index: int) -> None:

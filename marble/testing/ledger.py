@@ -23,46 +23,38 @@ class ExpectedLog:
     - ``written[i]`` is the term of entry ``i + 1`` as last appended, synced or not; ``terms`` the same for what a sync has covered.
       What a snapshot covers counts as written: the witness knows what was committed there.
     - ``waiting`` are the changes since the last sync, in order: (hard state or None, first index, terms from there on).
-    - ``lent`` are entries that a borrower of the log is to write (first index, terms): no sync covers them before `reclaim`.
+    - ``writing`` are the runs of entries in the write that is in flight: (first index, terms).
     """
 
     hard_state: HardState = field(default_factory=HardState)
     terms: list[int] = field(default_factory=list)
     written: list[int] = field(default_factory=list)
     waiting: list[tuple[HardState | None, int, list[int]]] = field(default_factory=list)
-    lent: list[tuple[int, list[int]]] = field(default_factory=list)
+    writing: list[tuple[int, list[int]]] = field(default_factory=list)
     ended: bool = False
     """The group's table was dropped, and the log may discard its entries."""
 
-    def append(self, hard_state: HardState | None, first: int, terms: list[int]) -> None:
+    def append(self, hard_state: HardState | None) -> None:
         """The log took this over."""
-        _splice(self.written, first, terms)
-        self.waiting.append((hard_state, first, terms))
+        self.waiting.append((hard_state, 0, []))
 
-    def extend(self, first: int, terms: list[int]) -> None:
-        """The log knows these entries, which somebody else is to write."""
+    def begin_entries(self, first: int, terms: list[int]) -> None:
+        """These entries may reach the disk from now on."""
         _splice(self.written, first, terms)
-        self.lent.append((first, terms))
+        self.writing.append((first, terms))
 
-    def reclaim(self, given: int, last: int) -> None:
-        """The next sync covers what was lent after entry `given`, up to `last`."""
-        self.waiting += [(None, first, terms) for first, terms in self.lent if given < first <= last]
-        self.lent = [each for each in self.lent if not given < each[0] <= last]
+    def end_entries(self) -> None:
+        """The first run of `writing` is durable."""
+        _splice(self.terms, *self.writing.pop(0))
 
     def start_after(self, hard_state: HardState | None, covered: list[int]) -> None:
         """The log goes on behind a snapshot of entries with these terms. What it has beyond stays if it has the last of them."""
         end = len(covered)
         if len(self.written) >= end and self.written[end - 1] == covered[-1]:
-            first = min((first for first, _ in self.lent if first <= end), default=0)
-            self.waiting.append((hard_state, first, covered[first - 1 :] if first else []))
-            self.lent = [
-                (max(first, end + 1), terms[max(0, end + 1 - first) :])
-                for first, terms in self.lent
-                if first + len(terms) > end + 1
-            ]
+            self.append(hard_state)
         else:
-            self.lent.clear()
-            self.append(hard_state, 1, covered)
+            _splice(self.written, 1, covered)
+            self.waiting.append((hard_state, 1, covered))
 
     def settle(self) -> None:
         """A sync has covered everything that waited."""
@@ -73,13 +65,17 @@ class ExpectedLog:
         self.waiting.clear()
 
     def possible(self) -> list[tuple[HardState, list[int]]]:
-        """What may be on the disk after a crash: what was durable, or that and a first part of what waited."""
+        """What may be on the disk after a crash: what was durable, and a first part each of what waited and was being written."""
         hard_state, terms = self.hard_state, list(self.terms)
         states = [(hard_state, list(terms))]
         for new, first, more in self.waiting:
             hard_state = new or hard_state
             _splice(terms, first, more)
             states.append((hard_state, list(terms)))
+        for hard_state, terms in list(states):
+            for first, more in self.writing:
+                states += [(hard_state, terms[: first - 1] + more[: count + 1]) for count in range(len(more))]
+                terms = states[-1][1]
         return states
 
     def term_at(self, index: int) -> int:
@@ -156,8 +152,6 @@ class Ledger:
     expected_logs: dict[int, ExpectedLog] = field(default_factory=dict)
     """Node -> its disk."""
     founders: Members = field(default_factory=Members, kw_only=True)
-    certain: set[tuple[int, int]] = field(default_factory=set, kw_only=True)
-    """Index and term of the entries of sessions that are answered when they are committed."""
     lines: dict[int, int] = field(default_factory=dict, kw_only=True)
     """Session that writes in lines -> the step between its numbers."""
     seen: dict[int, LastSeen] = field(default_factory=dict)

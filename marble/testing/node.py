@@ -252,18 +252,17 @@ class SimulatedNode:
     def propose(self, group: int, proposal: Proposal, future: Future[Committed]) -> None:
         """Take a client's write."""
         assert self._process is not None
-        plan, stamp = self._context.plan, (group, proposal.session, proposal.sequence)
-        arguments = self._process.propose, group, proposal, future, stamp not in self._context.stamps
-        self._context.stamps.add(stamp)
+        plan = self._context.plan
+        arguments = self._process.propose, group, proposal, future
         if plan.all_calls and proposal.session and self._loop.chance(HELD_UP):
             self._loop.after(self._loop.between(0, 2 * plan.load.timeout_us), self._if_alive, self.life, *arguments)
         else:
             self._when_awake(*arguments)
 
-    def read_index(self, group: int, future: Future[int], lease: bool, slots: Sequence[int] = ()) -> None:
+    def read_index(self, group: int, future: Future[int], lease: bool) -> None:
         """Take a client's read."""
         assert self._process is not None
-        self._when_awake(self._process.read_index, group, future, lease, slots)
+        self._when_awake(self._process.read_index, group, future, lease)
 
     def act(self, group: int, action: Callable[[Driver], object]) -> None:
         """Let an operator do something with the driver of `group`, if the node can hear."""

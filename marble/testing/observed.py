@@ -20,64 +20,44 @@ from marble.lsm.machine import TableMachine
 from marble.lsm.store import CompactionTask, IndexTask, StorePolicy
 from marble.model.machine import Result
 from marble.node.pending_requests import PendingRequests
-from marble.raft.core import Raft
 from marble.replica.futures import Committed
 from marble.testing import invariants
 from marble.testing.ledger import ExpectedLog, Ledger
 from marble.testing.model import Model
-from marble.types import INDEX_MAX, HardState, Role
+from marble.types import HardState, Role
 
 
 class ObservedLog:
     """A node's `Log`. Writes to groups that have a ledger are recorded there and checked."""
 
-    def __init__(self, log: Log, node: int, ledgers: dict[int, Ledger], core: Callable[[int], Raft | None]) -> None:
+    def __init__(self, log: Log, node: int, ledgers: dict[int, Ledger]) -> None:
         self._log = log
         self._node = node
         self._ledgers = ledgers
-        self._core = core
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._log, name)
 
     def append(self, group: int, hard_state: HardState | None, entries: pa.RecordBatch | None) -> None:
         """Observe and pass on."""
-        self._log.append(group, hard_state, entries)
-        if (ledger := self._ledgers.get(group)) is None:
-            return
-        expected_log = ledger.expected_logs[self._node]
-        if entries is None:
-            expected_log.append(hard_state, 0, [])
-            return
-        first = entries.column("index")[0].as_py()
-        terms = entries.column("term").to_pylist()
-        invariants.log_matching(ledger, expected_log, self._node, first, terms, entries.column("checksum").to_pylist())
-        expected_log.append(hard_state, first, terms)
-        core = self._core(group)
-        if core is not None:
-            if core.role is Role.LEADER and terms[-1] == core.term:
-                invariants.log_time_follows_a_majority(ledger, core, entries.column("time_us")[-1:].to_pylist())
-            for index in membership_changes(entries):
-                members, _ = decode_members(payload_at(entries, index - first))
-                invariants.membership_changes_one_at_a_time(ledger, core, index, terms[index - first], members)
-
-    def extend(self, group: int, entries: pa.RecordBatch) -> None:
-        """Observe and pass on."""
-        known = self._log.last_index(group)
-        self._log.extend(group, entries)
-        first = entries.column("index")[0].as_py()
-        if first <= known or (ledger := self._ledgers.get(group)) is None:
-            return
-        terms = entries.column("term").to_pylist()
-        expected_log = ledger.expected_logs[self._node]
-        invariants.log_matching(ledger, expected_log, self._node, first, terms, entries.column("checksum").to_pylist())
-        expected_log.extend(first, terms)
-
-    def reclaim(self, group: int, given: int, last: int = INDEX_MAX) -> None:
-        """Observe and pass on."""
-        self._log.reclaim(group, given, last)
+        invariants.hold(entries is None, "entries of a running group are written by its replicator")
+        self._log.append(group, hard_state, None)
         if (ledger := self._ledgers.get(group)) is not None:
-            ledger.expected_logs[self._node].reclaim(given, last)
+            ledger.expected_logs[self._node].append(hard_state)
+
+    def begin_entries(self, entries: pa.RecordBatch) -> None:
+        """A replicator is about to write `entries`."""
+        if (ledger := self._ledgers.get(entries["group"][0].as_py())) is not None:
+            expected_log = ledger.expected_logs[self._node]
+            first, terms = entries["index"][0].as_py(), entries["term"].to_pylist()
+            invariants.log_matching(ledger, expected_log, self._node, first, terms, entries["checksum"].to_pylist())
+            invariants.hold(terms[-1] <= expected_log.hard_state.term, "entries are written before their term")
+            expected_log.begin_entries(first, terms)
+
+    def end_entries(self, entries: pa.RecordBatch) -> None:
+        """They are durable."""
+        if (ledger := self._ledgers.get(entries["group"][0].as_py())) is not None:
+            ledger.expected_logs[self._node].end_entries()
 
     def start_after(self, group: int, index: int, term: int, hard_state: HardState | None = None) -> None:
         """Observe and pass on."""
@@ -141,6 +121,8 @@ class ObservedMachine(TableMachine):
         self._node = node
         self._witnesses = witnesses
         self.model = model
+        self.check_core: Callable[[], None] = lambda: None
+        """One thread may commit entries and apply them at once, so the commit is checked first."""
         self._prepared: CompactionTask | IndexTask | None = None
 
     def apply(self, entries: pa.RecordBatch) -> list[Result]:
@@ -156,10 +138,15 @@ class ObservedMachine(TableMachine):
         self._witness(entries, results)
         return results
 
+    def witness_inline(self, entries: pa.RecordBatch, results: list[tuple[int, int]]) -> None:
+        """The thread that committed `entries` has applied the first of them."""
+        self._witness(entries, [Result(value, index=index) for value, index in results])
+
     def _witness(self, entries: pa.RecordBatch, results: list[Result]) -> None:
         """The first of `entries` gave `results`."""
         if not results or self._ledger is None:
             return
+        self.check_core()
         entries = entries.slice(0, len(results))
         first = entries.column("index")[0].as_py()
         names = ("term", "checksum", "session", "sequence")
@@ -170,7 +157,6 @@ class ObservedMachine(TableMachine):
             self._ledger.note_membership(index, members)
         invariants.exactly_once(self._ledger, first, columns[2], columns[3], results)
         invariants.lines_keep_their_order(self._ledger, first, columns[2], columns[3])
-        invariants.certain_takes_effect(self._ledger, first, columns[0], results)
         kinds, tables, times = (entries.column(name).to_pylist() for name in ("kind", "table", "time_us"))
         if self.model is not None:
             for row in range(self.model.index + 1 - first, len(results)):
@@ -199,8 +185,6 @@ class ObservedMachine(TableMachine):
 class GroupReplica:
     """One group at one node, from when a process opens it until the process or the group ends."""
 
-    __slots__ = ("driver", "group", "last_fill", "ledger", "machine", "pending", "raft", "requests", "snapshots")
-
     def __init__(self, requests: PendingRequests, ledger: Ledger | None) -> None:
         driver = requests.driver
         assert isinstance(driver.machine, ObservedMachine)
@@ -215,6 +199,23 @@ class GroupReplica:
         self.snapshots = driver.snapshots.store
         self.last_fill: Future[Committed] | None = None
         """Of the latest rows that a split has proposed here."""
+        self._checked = (0, 0)
+        """Term and index of the last entry that `check_own_entries` has seen."""
+
+    def check_own_entries(self) -> None:
+        """Check the entries that this node has appended as leader since the last call."""
+        raft, replicator = self.raft, self.driver.replicator
+        if self.ledger is None or raft.role is not Role.LEADER or self._checked == (raft.term, raft.last_index):
+            return
+        first = self._checked[1] + 1 if self._checked[0] == raft.term else replicator.noop_index
+        self._checked = raft.term, raft.last_index
+        entries = replicator.buffered(first, raft.last_index + 1)
+        assert entries is not None
+        first = entries["index"][0].as_py()
+        invariants.log_time_follows_a_majority(self.ledger, raft, entries["time_us"][-1:].to_pylist())
+        for index in membership_changes(entries):
+            members, _ = decode_members(payload_at(entries, index - first))
+            invariants.membership_changes_one_at_a_time(self.ledger, raft, index, raft.term, members)
 
     def path(self, name: str) -> str:
         """Where the file of a table is."""

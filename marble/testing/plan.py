@@ -46,7 +46,7 @@ class NetworkFaults:
     told: float = 0.3
     """Chance that who sent a packet that is lost hears of it, as of a stream that breaks: half the time that there is another way."""
     breaks: float = 0.01
-    """Chance that a borrower's stream to a peer has broken when the core looks."""
+    """Chance in each tick that a stream to a peer breaks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,15 +230,10 @@ class Plan:
     """Chance that a node sends entries one to a message, so that a message may carry old terms only (Raft figure 8)."""
     late_turns: float = 0.3
     """Chance that a node handles an input only together with what arrives next."""
-    lending: float = 0.7
-    """Chance that a group of a node lends its log to the native kernel while its leader is steady."""
-    follower_reads: bool = False
-    """Followers, too, have reads confirmed by who borrows their logs. That changes all that follows in a history, so only one plan has
-    it: planted bugs and former faults need the others' histories as they are."""
-    row_reads: bool = False
-    """A read at such a leader waits only until the writes of its row are applied. Few plans have it, for the same reason."""
+    streams: float = 0.7
+    """Chance that a message or a request is handled by a stream's thread, not by the engine."""
     all_calls: bool = False
-    """Such a leader also takes deletes, additions, merged writes and writes of sessions, of which some come late. Few have it."""
+    """Clients also send additions and merged writes, and some writes of sessions arrive late."""
     sessions: SessionLimits | None = None
     """None: no session meets a limit."""
     at_leaders: float = 0.5
@@ -293,8 +288,7 @@ _CALLS: Final = replace(
     load=Load(clients=8, think_us=30_000, timeout_us=500_000, keys=4, deletes=0.2, exact=0.8, purchases=8.0),
     tables=TableFiles(load=8.0, retention=8),
     apply_us=30 * MILLISECOND,
-    lending=0.9,
-    row_reads=True,
+    streams=0.9,
     all_calls=True,
     in_swarm=False,
 )
@@ -314,7 +308,7 @@ _PLACEMENT: Final = replace(
     partitions=_TABLES,
     snapshot_tail=10,
     memory_bytes_max=8192,
-    lending=0.5,
+    streams=0.5,
     all_calls=True,
     at_leaders=0.2,
     heal_us=120_000 * MILLISECOND,
@@ -406,10 +400,9 @@ PLANS: Final[dict[str, Plan]] = {
             load=Load(clients=10, think_us=60_000, timeout_us=500_000, keys=1, reads=0.7, deletes=0.0, stray=0.8),
             check_quorum=False,
             quiesce_ticks=15,
-            lending=0.9,
+            streams=0.9,
             at_leaders=0.6,
             company=0.8,
-            follower_reads=True,
             in_swarm=False,
         ),
         # Reads come while writes are answered and not applied yet, of their rows and of others.
@@ -422,8 +415,7 @@ PLANS: Final[dict[str, Plan]] = {
             operations=Operations(transfers=0.3),
             load=Load(clients=12, think_us=10_000, timeout_us=500_000, keys=8, reads=0.6, exact=0.1, stray=0.02),
             apply_us=30 * MILLISECOND,
-            lending=0.9,
-            row_reads=True,
+            streams=0.9,
             in_swarm=False,
         ),
         # Tables in files, and all that may befall a disk between two of its operations.
@@ -502,7 +494,7 @@ PLANS: Final[dict[str, Plan]] = {
             snapshot_distance=25,
             snapshot_tail=0,
             # With most logs lent, hardly a history fetches a damaged file (see the mutants).
-            lending=0.2,
+            streams=0.2,
         ),
         # Files are damaged while others need them: what a leader offers is not to be had, and only it can mend that.
         replace(
@@ -548,7 +540,7 @@ PLANS: Final[dict[str, Plan]] = {
             operations=Operations(changes=4.0, transfers=0.1),
             load=Load(clients=6, think_us=100_000, timeout_us=700_000, keys=1, reads=0.6, leases=0.0, stray=0.6),
             check_quorum=False,
-            lending=0.9,
+            streams=0.9,
             at_leaders=0.8,
             company=0.8,
             in_swarm=False,

@@ -1,7 +1,7 @@
 """Clients that keep several writes of a line under way, and a node's end of such a line.
 
-Rule 1: the production kernel decides what is taken and told. Events stand for the threads of ``write_lines.hpp``.
-Rule 2: a client gives up no write while its session lasts: what has no answer when a line ends goes out again in another, in order.
+The node's end is the production `ClientWrites`, with events for its threads. A client gives up no write while its session
+lasts: what has no answer when a line ends goes out again in another, in order.
 """
 
 from __future__ import annotations
@@ -9,13 +9,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import Final
 
 import pyarrow as pa
 
-from marble._core.net import REFUSED, UNKNOWN
-from marble._core.raft import LineOrder, Proposal
-from marble.errors import OutcomeUnknownError, SessionExpiredError, UnavailableError
+from marble._core.node import REFUSED, UNKNOWN, ClientWrites, Replicator
+from marble._core.plain import checked_table
+from marble._core.raft import Proposal, decode_payload
+from marble._core.rows import PlainTable
+from marble.errors import SessionExpiredError
 from marble.lsm import payload
 from marble.replica.futures import Committed, promise
 from marble.testing.clients import OPEN_SESSION, SCHEMA, Workload
@@ -29,30 +32,26 @@ GROUP: Final = 0
 UNDER_WAY_MAX: Final = 4
 """No more than the results that a session keeps in any plan."""
 
+ENTRY_BYTES_MAX: Final = 1 << 20
+
 UNFIT: Final = 0.03
 """Chance that a node refuses a write for what it has in it, and could take the next."""
 
 
 class ServedLine:
-    """A line at the node that runs `process`. `hear` is given the line and each of its answers, in their order.
-
-    - ``expired``: a write has found its session ended. A real client hears that on the way that it takes next.
-    """
+    """A line at the node that runs `process`. `hear` is given the line and each of its answers, in their order."""
 
     def __init__(
         self, context: SimulationContext, process: SimulatedProcess, hear: Callable[[ServedLine, int], None]
     ) -> None:
-        self.expired = False
         self._context = context
         self._loop = context.loop
         self._process = process
         self._hear = hear
-        self._order = LineOrder()
-        self._term = self._leading_term()
+        self._writes = ClientWrites(process.streams.replicators, self, ENTRY_BYTES_MAX)  # type: ignore[arg-type]  # It takes no calls.
         self._messages: deque[Sequence[Proposal]] = deque()
-        self._quick: deque[Future[Committed]] = deque()
-        self._slow: list[Future[Committed]] = []
-        self._ended = False
+        self._begins = True
+        self._answering = False
         self._arrives_us = self._answers_us = 0
         """Nothing overtakes anything in a stream."""
 
@@ -63,82 +62,35 @@ class ServedLine:
         self._arrives_us = max(self._arrives_us, loop.now + loop.between(50, longest_us))
         loop.after(self._arrives_us - loop.now, self._arrive, writes)
 
+    def open_line(self, group: int, table: int, kind: int) -> tuple[Replicator, int, PlainTable] | None:
+        replica = self._process.replicas[group]
+        info = replica.machine.catalog.by_id.get(table)
+        return (
+            None if info is None else (replica.driver.replicator, replica.machine.catalog_version, checked_table(info))
+        )
+
     def _arrive(self, writes: Sequence[Proposal]) -> None:
         self._messages.append(writes)
         self._process.after(0, self._read)
 
-    def _leading_term(self) -> int:
-        raft = self._process.replicas[GROUP].raft
-        return raft.term if raft.role is Role.LEADER else 0
-
-    @property
-    def _lost(self) -> bool:
-        return any(each.done() and each.exception() is not None for each in self._quick)
-
     def _read(self) -> None:
-        if self._slow and all(each.done() for each in self._slow):
-            for each in self._slow:
-                self._order.written(self._outcome(each))
-            self._slow = []
-            self._ring()
-        while self._messages and not (self._slow or self._ended or self._lost):
-            self._take(self._messages.popleft())
-
-    def _take(self, writes: Sequence[Proposal]) -> None:
-        order, injected = self._order, self._context.injected
-        slow: list[tuple[Proposal, Future[Committed]]] = []
-        for write in writes:
-            done: Future[Committed] = promise()
-            if not order.takes:
-                injected["writes behind a refusal"] += 1
-            elif self._loop.chance(UNFIT):
-                order.refuse()
-                self._ring()
-            elif (
-                order.may_go_quickly
-                and self._term == self._leading_term()
-                and self._process.take_in_line(GROUP, write, done)
-            ):
-                injected["quick writes of lines"] += 1
-                order.went_quickly()
-                self._quick.append(done)
-                done.add_done_callback(self._ring)
-            else:
-                injected["slow writes of lines"] += 1
-                order.goes_slowly()
-                slow.append((write, done))
-                self._slow.append(done)
-                done.add_done_callback(lambda _: self._process.after(0, self._read))
-        if self._quick and self._term != self._leading_term():
-            for _, done in slow:
-                done.set_exception(UnavailableError("those before it are under way in another term"))
-        elif slow:
-            self._process.offer(GROUP, slow)
-
-    def _outcome(self, slow: Future[Committed]) -> int:
-        error = slow.exception()
-        if error is None:
-            self._term = slow.result().term
-            return slow.result().index
-        expired = isinstance(error, SessionExpiredError)
-        self.expired |= expired
-        return UNKNOWN if isinstance(error, OutcomeUnknownError) and not expired else REFUSED
-
-    def _ring(self, _: object = None) -> None:
-        self._process.after(self._loop.between(20, 3000), self._answer)
+        for write in self._messages.popleft():
+            assert write.payload is not None
+            rows = decode_payload(write.payload, SCHEMA)
+            rows = rows[:0] if self._loop.chance(UNFIT) else rows
+            self._writes.write([(1, write.session, write.sequence, GROUP, write.table, self._begins, rows)])
+            self._begins = False
+            self._context.injected["writes of lines"] += 1
+        self._process.flush(GROUP)
+        if not self._answering:
+            self._answer()
 
     def _answer(self) -> None:
-        if self._ended:
-            return
-        committed = []
-        while self._quick and self._quick[0].done() and self._quick[0].exception() is None:
-            committed.append(self._quick.popleft().result().index)
-        answers = self._order.tell(committed)
-        if (end := self._order.end(bool(self._quick), self._lost)) is not None:
-            self._ended = True
-            answers.append(end)
+        answers, self._answering = self._writes.take_line_answers()
+        if self._answering:
+            self._process.after(self._loop.between(1000, 30_000), self._answer)
         self._answers_us = max(self._answers_us, self._loop.now + self._loop.between(50, 2000))
-        for answer in answers:
+        for _, answer in answers:
             self._loop.after(self._answers_us - self._loop.now, self._hear, self, answer)
 
 
@@ -155,6 +107,7 @@ class LineWriter:
         self._ledger = context.ledgers[GROUP]
         self._key = key
         self._nodes = nodes
+        self._node = nodes[min(nodes)]
         self._workload = workload
         self._line: ServedLine | None = None
         self._session = self._sequence = self._patient_until_us = 0
@@ -198,6 +151,7 @@ class LineWriter:
         self.waiting.extend(writes)
         if self._line is None:
             self._wait()
+            self._node = node
             self._line, writes = ServedLine(self._context, node.process, self._hear), list(self.waiting)
         if writes:
             self._line.send(writes)
@@ -230,7 +184,16 @@ class LineWriter:
         for write in self.waiting:
             done = write.sequence > self._doubtful and (self._session, write.sequence) in self._ledger.executed
             hold(not done, f"write {write.sequence} of session {self._session} was refused, and has taken effect")
-        if line.expired:
+        if self.waiting:
+            # A real client, too, sends the first write by itself to learn why it failed.
+            resent: Future[Committed] = promise()
+            resent.add_done_callback(partial(self._resent, self._session))
+            self._doubtful = max(self._doubtful, self.waiting[0].sequence)
+            self._node.propose(GROUP, self.waiting[0], resent)
+
+    def _resent(self, session: int, resent: Future[Committed]) -> None:
+        if isinstance(resent.exception(), SessionExpiredError) and session == self._session:
             self._context.injected["sessions of lines expired"] += 1
             self._session = self._patient_until_us = 0
+            self._line = None
             self.waiting.clear()

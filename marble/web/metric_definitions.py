@@ -148,7 +148,7 @@ _ALL: Final = (
     _gauge(
         "peer_inflight_messages",
         "messages",
-        "appends under way to the peer, but for those of the fast path; at the leader",
+        "appends in flight to the peer; at the leader",
         "peer",
     ),
     _gauge("peer_inflight_bytes", "bytes", "payload of these; at the leader", "peer"),

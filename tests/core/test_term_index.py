@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from reference.term_index import TermIndex as Twin
 
-from marble._core.raft import EntrySpan, TermIndex
+from marble._core.replication import EntrySpan, TermIndex
 from marble.errors import ProtocolError
 from marble.types import INDEX_MAX
 

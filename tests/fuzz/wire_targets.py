@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.flight as flight
 from fuzz.target import Finding, Target, batch_of, join, split, stream_of
 
-from marble._core.net import join_packets, split_packets
+from marble._core.node import join_packets, split_packets
 from marble._core.raft import (
     Proposal,
     build_entries,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 from decimal import Decimal
 from math import inf, nan
 from typing import Any
@@ -160,8 +159,6 @@ def proposal(rng: random.Random, index: int) -> Proposal:
     if rng.random() < 0.3:
         return Proposal(EntryKind.TRANSACTION, 0, payload.encode_transaction(operations), *stamp)
     conditions = [condition(rng, index) for _ in range(rng.choice([1, 1, 2]))]
-    while conditions[-1].kind not in COMPARING and rng.random() < 0.4:
-        conditions.append(replace(conditions[-1], payload=rows(rng, KEYS)))
     kind = EntryKind.CONDITIONAL
     if rng.random() < 0.5:
         kind = EntryKind.ADJUSTMENT

@@ -47,8 +47,8 @@ def creations(options: TableOptions, *names: str, schema: pa.Schema = SCHEMA) ->
 
 
 def bits(rows: pa.RecordBatch) -> list[list[object]]:
-    """Floats and dates as their bits: NaNs differ, and Python has no value for a garbled date."""
-    numbers = {pa.float32(): pa.int32(), pa.float64(): pa.int64(), pa.date32(): pa.int32()}
+    """Floats as the integers that lie there: NaN is not only NaN."""
+    numbers = {pa.float32(): pa.int32(), pa.float64(): pa.int64()}
     return [column.view(numbers.get(column.type, column.type)).to_pylist() for column in rows.columns]
 
 
@@ -226,16 +226,6 @@ def test_without_the_gil_it_prepares_and_commits() -> None:
     assert machine.applier.apply_without_gil(step(5, JointStep(StepKind.MAKE, 5, times=(9,)))) == [Result(3)]
     assert (machine.read(1).row_count, machine.table(1).held, machine.joint.held) == (3, (), {})
     assert machine.joint.made_by(9, prepared.info.held) == [*prepared.info.held]
-
-
-def test_a_locked_key_takes_precedence_over_a_failed_condition_of_the_same_kind() -> None:
-    """Stored logs have retries of such entries, which must not become duplicates of a refusal."""
-    machine, (free, locked) = with_table(), (write(1, range(key, key + 1)).payload for key in (1, 2))
-    hold = payload.encode_step(JointStep(StepKind.HOLD, 5, 7), [payload.Operation(EntryKind.WRITE, 1, locked)])
-    conditions = [payload.Condition(ConditionKind.EXISTS, 1, keys) for keys in (free, locked)]
-    entry = Proposal(EntryKind.CONDITIONAL, 0, payload.encode_conditional(conditions, []), 2, 1)
-    results = machine.apply(build_entries(0, 3, 1, [Proposal(EntryKind.JOINT, 0, hold), entry], 1))
-    assert results[1].error_code == "unavailable"
 
 
 def test_readers_see_whole_entries_while_another_thread_applies_and_flushes() -> None:

@@ -24,6 +24,7 @@ CATALOGUE = Path(__file__).with_name("mutants.toml")
 ROOT = Path(__file__).resolve().parents[2]
 STEPS = 5000
 SEEDS = 60
+LIBRARIES = ("arrow", "arrow_python", "arrow_flight", "arrow_python_flight")
 
 
 def mutants() -> dict[str, dict[str, Any]]:
@@ -59,7 +60,7 @@ def compiled(mutant: dict[str, Any], folder: Path) -> Path:
     command = ["g++", "-std=c++20", "-w", "-shared", "-fPIC", "-fvisibility=hidden", str(source), "-o", str(built)]
     command += [f"-I{each}" for each in (core, pa.get_include(), np.get_include(), sysconfig.get_paths()["include"])]
     command += [f"-L{libraries}", f"-Wl,-rpath,{libraries}"]
-    command += [f"-l:lib{name}.so.{pa.cpp_build_info.so_version}" for name in ("arrow", "arrow_python")]
+    command += [f"-l:lib{name}.so.{pa.cpp_build_info.so_version}" for name in LIBRARIES]
     subprocess.run(command, check=True)
     return built
 

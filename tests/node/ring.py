@@ -7,22 +7,27 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from functools import partial
 from random import Random
 
 import pyarrow as pa
 
+from marble._core.node import Replicators
 from marble._core.raft import Proposal
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.logstore.snapshots import SnapshotStore
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
+from marble.model.machine import Result
 from marble.raft.config import RaftConfig
 from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
 from marble.replica.catch_up import TURN_COST_MAX, CatchUpBudget
 from marble.replica.cluster_clock import NodeClocks
 from marble.replica.driver import Driver
+from marble.replica.futures import Committed, Offer, promise
 from marble.replica.groups import Groups, run_turn
 from marble.replica.log_length import LogLength
 from marble.replica.memtable_memory import MemtableMemory
@@ -35,6 +40,39 @@ from marble.types import EntryKind, Members, Role
 SCHEMA = pa.schema([pa.field("k", pa.int64(), nullable=False), pa.field("v", pa.string())])
 POLICY = SnapshotPolicy(distance=20, tail=5, piece_bytes_max=256, patience_ticks=4)
 ELECTION_TICKS = 10
+
+
+class Owner:
+    """A `marble._core.node.Owner` without threads or streams: all messages go through the driver."""
+
+    def __init__(self, log: Log) -> None:
+        self.log = log
+
+    def lane_of(self, group: int) -> int:
+        return 0
+
+    def notifier(self, group: int) -> Callable[[], None]:
+        return lambda: None
+
+    def roll(self, full: int) -> None:
+        self.log.roll(full=full)
+
+    def failed(self, error: BaseException) -> None:
+        """The log keeps the error, and its next sync raises it."""
+
+
+def offer(driver: Driver, *proposals: Proposal) -> list[Future[Committed]]:
+    offers = [Offer(proposal, promise(), None) for proposal in proposals]
+    driver.propose(offers)
+    return [each.future for each in offers]
+
+
+def reply(driver: Driver) -> None:
+    for future, answer in driver.replicator.take_replies():
+        if isinstance(answer, BaseException):
+            future.set_exception(answer)
+        else:
+            future.set_result(Committed(*answer))
 
 
 class Peer:
@@ -75,8 +113,10 @@ class Peer:
         self.groups = Groups(self.id, self._send, 2, ELECTION_TICKS, self.life, length, memory, None, catch_up)
         self.machines: dict[int, TableMachine] = {}
         self.stores: dict[int, SnapshotStore] = {}
+        replicators = Replicators(self.id, self.log.appender, Owner(self.log), has_clock=False)
         for group in self._numbers:
             machine = self.machines[group] = self._machine(self.files, group)
+            machine.apply = partial(self._record, machine.apply)
             store = self.stores[group] = SnapshotStore(self.files, group)
             found = self.log.groups.get(group)
             recovered = recover(group, found, store, Members(self._voters), machine)
@@ -90,7 +130,7 @@ class Peer:
             self.groups.add(
                 Driver(
                     group,
-                    Raft(config, recovered.state),
+                    Raft(config, recovered.state, replicators.get(group)),
                     self.log,
                     machine,
                     self.groups.post,
@@ -103,6 +143,12 @@ class Peer:
             )
         self.turn()
 
+    def _record(self, apply: Callable[[pa.RecordBatch], list[Result]], entries: pa.RecordBatch) -> list[Result]:
+        results = apply(entries)
+        for index, result in zip(entries["index"].to_pylist(), results, strict=True):
+            self.applied[index] = result.raise_for_error()
+        return results
+
     @property
     def driver(self) -> Driver:
         """That of the first group."""
@@ -114,13 +160,13 @@ class Peer:
 
     def turn(self) -> None:
         for driver in run_turn(self.groups, self.log):
-            for applied in driver.take_outcome().applied:
-                for index, result in enumerate(applied.results, applied.first):
-                    assert result.error_code is None, result
-                    self.applied[index] = result.value
+            driver.take_outcome()
+            reply(driver)
 
     def propose(self, proposal: Proposal, group: int | None = None) -> int:
-        index = self.groups.use(self._numbers[0] if group is None else group).propose([proposal]).index
+        driver = self.groups.use(self._numbers[0] if group is None else group)
+        offer(driver, proposal)
+        index = driver.raft.last_index
         self.turn()
         return index
 
@@ -209,6 +255,7 @@ class Ring:
                 if number not in self.down and (not only or number in only):
                     peer.groups.tick()
                     peer.turn()
+                    peer.log.sync_commits()
             self.settle()
 
     def create(self, leader: int = 1, group: int | None = None) -> None:
@@ -222,7 +269,7 @@ class Ring:
         for key in range(first, first + count):
             self.peers[leader].propose(write(key), group)
             self.settle()
-        self.tick()
+        self.tick(2)  # Followers learn of the last commit with a heartbeat.
 
     def kinds(self, number: int) -> set[MessageKind]:
         return {message.kind for message in self.peers[number].sent}

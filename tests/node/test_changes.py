@@ -176,6 +176,7 @@ def test_what_is_older_than_an_age_goes_with_the_next_snapshot(
     with marble.open(tmp_path, changes_age_max_s=age_s) as db:
         table = db.create_table("t", PLAIN, key=["id"])
         index = table.write(text(0))
+        db._backend.machine.notify()  # As the next tick would.
         begun = db._backend.machine.time_us
         while db._backend.machine.time_us == begun:
             table.write(text(1))
@@ -271,22 +272,6 @@ def test_a_table_that_goes_before_its_state_comes_is_dropped_all_the_same(tmp_pa
             for name, batch in batches.items():
                 found[name] += batch[OPERATION].to_pylist()
         assert found == {"one": ["delete_range", *35 * ["write"]], "two": ["drop"]}
-
-
-def test_a_change_can_be_read_when_it_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with marble.open(tmp_path) as db:
-        table = db.create_table("t", PLAIN, key=["id"])
-        machine = db._backend.machine
-        reached, behind = machine.outcomes.reached, []
-
-        def tell(last: int, time_us: int) -> None:
-            behind.append(last - machine.applied_index)
-            reached(last, time_us)
-
-        monkeypatch.setattr(machine.outcomes, "reached", tell)
-        table.write(text(1))
-        assert table.count_rows() == 1
-        assert set(behind) == {0}
 
 
 @pytest.mark.parametrize("division", [{}, {"partitions": 3}, {"partition_by": marble.ranges, "partitions": 3}])

@@ -267,6 +267,7 @@ def test_no_thread_is_left_behind(tmp_path: Path) -> None:
         assert {thread.name for thread in threading.enumerate() if thread.name.startswith("marble-")} == {
             "marble-engine-1",
             "marble-log-1",
+            "marble-replica-1-sync",
             "marble-apply-1",
             "marble-snapshot-1",
             "marble-compact-1",

@@ -1,4 +1,4 @@
-"""Small writes of an embedding process: quick ways that keep what the usual one promises."""
+"""Small writes of a process that embeds the node."""
 
 from __future__ import annotations
 
@@ -20,12 +20,9 @@ import marble.aio
 from marble._core.rows import GatheredWrites, PlainTable
 from marble.database import Consistency, Database, Table
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
-from marble.model.partitioning import LOCAL_GROUP
 from marble.node import engine
 from marble.node.inbox import Inbox
 from marble.node.local import LocalBackend
-from marble.node.local_writes import LocalWriter
-from marble.node.node import GROUP
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.settling import is_completing
 from marble.runtime.workers import Worker
@@ -49,19 +46,14 @@ def backend(db: Database) -> LocalBackend:
     return db._backend
 
 
-def answered(db: Database, replicated: bool = True) -> int:
-    return backend(db).node.answered(GROUP if replicated else LOCAL_GROUP)
-
-
 both_groups = pytest.mark.parametrize("replicated", [True, False])
 
 
 @both_groups
 def test_a_write_is_there_for_every_read_after_it(db: Database, replicated: bool) -> None:
     table = db.create_table("t", SCHEMA, ["id"], replicated=replicated)
-    native = 0
     for i in range(200):
-        native += table.write(row(i % 5, i)) == answered(db, replicated) > 0
+        table.write(row(i % 5, i))
         match i % 9:
             case 0:
                 assert table.get(i % 5) == {"id": i % 5, "v": i}
@@ -81,7 +73,6 @@ def test_a_write_is_there_for_every_read_after_it(db: Database, replicated: bool
                 with table.changes() as changes:
                     table.write(row(0, -1))
                     assert next(changes)["v"].to_pylist() == [-1]
-    assert native > 150  # It was the quick way that was tried.
 
 
 async def found_by_task(db: Database, key: int) -> object:
@@ -104,11 +95,9 @@ def test_each_part_of_a_transaction_is_there_for_every_read_after_it(
     db: Database, consistency: Consistency, replicated: bool
 ) -> None:
     source, target = (db.create_table(name, SCHEMA, ["id"], replicated=replicated) for name in ("one", "two"))
-    native = 0
     for i in range(200):
         source, target = target, source
-        native += move(db, source, target, row(1, i)) == answered(db, replicated)
-        # Only the first read finds the entry not applied.
+        move(db, source, target, row(1, i))
         match i % 3:
             case 0:
                 assert source.get(1, consistency=consistency) is None
@@ -116,33 +105,29 @@ def test_each_part_of_a_transaction_is_there_for_every_read_after_it(
                 assert target.get(1, consistency=consistency) == {"id": 1, "v": i}
             case 2:
                 assert source.scan(consistency=consistency).to_table().num_rows == 0
-    assert native > 150
 
 
 def test_no_read_passes_a_part_of_a_transaction_that_has_many_rows(db: Database) -> None:
     one, many = (db.create_table(name, SCHEMA, ["id"]) for name in ("one", "many"))
-    native = 0
     for i in range(60):
         with db.transaction() as transaction:
             transaction.write(one, row(1, i))
             transaction.write(many, pa.record_batch([range(300), [i] * 300], schema=SCHEMA))
-        native += transaction.index == answered(db)
         assert many.get(299) == {"id": 299, "v": i}
-    assert native > 30
 
 
 def test_a_transaction_in_former_columns_leaves_the_present_ones(db: Database) -> None:
     one, two = (db.create_table(name, SCHEMA, ["id"]) for name in ("one", "two"))
     db.table("two").alter(rename={"v": "w"}, add={"note": pa.string()})
-    native = sum(move(db, one, two, row(i, -i)) == answered(db) for i in range(40))
+    for i in range(40):
+        move(db, one, two, row(i, -i))
     assert db.table("two").scan().to_table().to_pylist() == [{"id": i, "w": -i, "note": None} for i in range(40)]
-    assert native > 20
 
 
 def test_a_transaction_that_cannot_be_made_leaves_nothing(db: Database) -> None:
     one, gone = (db.create_table(name, SCHEMA, ["id"]) for name in ("one", "gone"))
     sums = db.create_table("sums", SCHEMA, ["id"], merge={"v": "sum"})
-    for i in range(5):  # All are known to the quick way then.
+    for i in range(5):
         for other in (gone, sums):
             move(db, other, one, row(1, i))
     sums.write(row(1, 2**63 - 1))
@@ -375,26 +360,11 @@ def test_what_was_written_survives(tmp_path: Path, replicated: bool) -> None:
     ],
     ids=["table", "other order", "pandas", "polars"],
 )
-def test_one_batch_takes_the_quick_way_in_any_form(db: Database, form: Callable[[pa.RecordBatch], object]) -> None:
+def test_one_batch_is_written_in_any_form(db: Database, form: Callable[[pa.RecordBatch], object]) -> None:
     table = db.create_table("t", SCHEMA, ["id"])
-    native = 0
     for key in range(40):
-        native += table.write(form(row(key, key))) == answered(db)
+        table.write(form(row(key, key)))
         assert table.get(key) == {"id": key, "v": key}
-    assert native > 20
-
-
-def test_so_do_the_deletes_of_a_task_that_is_alone(tmp_path: Path) -> None:
-    async def count_native() -> int:
-        async with marble.aio.open(tmp_path) as db:
-            table, native = await db.create_table("t", SCHEMA, ["id"]), 0
-            await table.write([{"id": key, "v": key} for key in range(40)])
-            for key in range(40):
-                native += await table.delete(key) == table._backend.node.answered()
-                assert await table.get(key) is None
-            return native
-
-    assert asyncio.run(count_native()) > 20
 
 
 def test_a_write_that_does_not_fit_is_refused_at_once(db: Database) -> None:
@@ -464,7 +434,7 @@ def found_in_callback(written: Table, read: Callable[[], object]) -> object:
 @pytest.mark.slow(sample=2)
 @pytest.mark.parametrize("quick", [True, False], ids=["by the engine", "by another thread"])
 @pytest.mark.parametrize(("read", "written"), [*itertools.product(PLACES, repeat=2)])
-def test_a_callback_reads_what_was_answered_and_is_not_applied_yet(
+def test_a_callback_reads_what_was_acknowledged(
     db: Database, monkeypatch: pytest.MonkeyPatch, read: str, written: str, quick: bool
 ) -> None:
     table, other = (db.create_table(name, SCHEMA, ["id"], **PLACES[at]) for name, at in (("t", read), ("u", written)))
@@ -477,24 +447,6 @@ def test_a_callback_reads_what_was_answered_and_is_not_applied_yet(
             table.write(row(2 + count % 3, count))
             assert found_in_callback(other, partial(table.get, 2 + count % 3))["v"] == count
         beside.result(WAIT_S)
-
-
-def test_what_fails_while_it_is_applied_for_a_callback_stops_the_node(
-    db: Database, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    own, other = db.create_table("t", SCHEMA, ["id"], replicated=False), db.create_table("u", SCHEMA, ["id"])
-    node = backend(db).node
-
-    def write_and_read() -> object:
-        monkeypatch.setattr(backend(db).own, "apply", lambda _: 1 / 0)
-        own.write(row(1, 1))
-        return own.get(1)
-
-    own.write(row(1, 0))
-    with pytest.raises((ZeroDivisionError, MarbleError)):
-        found_in_callback(other, write_and_read)
-    assert node.stopped.wait(WAIT_S)
-    assert isinstance(node.failure, ZeroDivisionError)
 
 
 def test_what_waits_when_the_database_closes_has_an_answer(tmp_path: Path) -> None:
@@ -516,31 +468,8 @@ def test_what_waits_when_the_database_closes_has_an_answer(tmp_path: Path) -> No
         assert db.table("t").count_rows() >= written
 
 
-def test_what_the_core_says_of_a_write_is_what_its_caller_hears(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    writer, decided = db.create_table("t", SCHEMA, ["id"])._writer, Future[object]()
-    assert isinstance(writer, LocalWriter)
-    monkeypatch.setattr(backend(db).replica, "claim", lambda index, term: decided)
-    with pytest.raises(OutcomeUnknownError):
-        writer._index_of((5, 1, False), 0.01)
-    decided.set_exception(UnavailableError("nothing was written"))
-    with pytest.raises(UnavailableError, match="nothing was written"):
-        writer._index_of((5, 1, False), WAIT_S)
-
-
-def test_a_write_that_the_engine_never_hears_of_may_have_taken_effect(db: Database) -> None:
-    requests = backend(db).replica
-    before = requests.claim(99, 1)
-    assert not before.done()
-    db.close()
-    for claimed in (before, requests.claim(100, 1)):
-        assert isinstance(claimed.exception(0), OutcomeUnknownError)
-
-
-def test_each_of_many_threads_hears_what_came_of_its_own_sum(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_of_many_threads_hears_what_came_of_its_own_sum(db: Database) -> None:
     table = db.create_table("t", SCHEMA, ["id"], merge={"v": "sum"})
-    requests, claimed = backend(db).replica, []
-    claim = requests.claim
-    monkeypatch.setattr(requests, "claim", lambda index, term: claimed.append(index) or claim(index, term))
 
     def add(key: int) -> list[int]:
         indexes = []
@@ -554,19 +483,16 @@ def test_each_of_many_threads_hears_what_came_of_its_own_sum(db: Database, monke
         indexes = [index for each in threads.map(add, range(4)) for index in each]
     assert table.scan().to_table()["v"].to_pylist() == [50] * 4
     assert len({*indexes}) == 200
-    assert claimed
-    assert not requests._left
 
 
 def test_a_write_waits_no_longer_than_its_time_for_an_engine_that_hangs(db: Database) -> None:
     table = db.create_table("t", SCHEMA, ["id"], merge={"v": "sum"})
     table.write(row(1, 1))
-    requests, hangs, goes_on = backend(db).replica, threading.Event(), threading.Event()
-    backend(db).node._engine.call(lambda: (backend(db).node._groups.settle(), hangs.set(), goes_on.wait(WAIT_S)))
+    hangs, goes_on = threading.Event(), threading.Event()
+    backend(db).node._engine.call(lambda: (hangs.set(), goes_on.wait(WAIT_S)))
     assert hangs.wait(WAIT_S)
-    with pytest.raises(OutcomeUnknownError, match="not decided within"):
-        table._writer.write(row(1, 2), 0.01)
-    [[claimed]] = requests._left.values()
+    with pytest.raises(OutcomeUnknownError, match="no answer within"):
+        table._writer.write(row(1, 2**63 - 1), 0.01)  # Only the engine can put the refusal into words.
     goes_on.set()
-    assert claimed.result(WAIT_S).value == 1
+    table.write(row(1, 2))
     assert table.get(1) == {"id": 1, "v": 3}

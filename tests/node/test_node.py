@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import errno
-import os
-import threading
 import time
 from collections.abc import Mapping
 from concurrent.futures import Future
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pyarrow as pa
 import pytest
-from server.cluster import eventually
 
 from marble._core.raft import Proposal
 from marble.config.members import encode_members
@@ -27,7 +21,6 @@ from marble.node.node import Node
 from marble.node.options import NodeOptions
 from marble.raft.messages import Message, MessageKind
 from marble.replica.futures import Committed
-from marble.runtime import workers
 from marble.runtime.env import SystemFiles
 from marble.transport.wire.codec import Envelope
 from marble.types import Change, ChangeKind, EntryKind, Members, Role
@@ -357,7 +350,7 @@ def test_a_call_that_is_refused_is_the_caller_s_and_does_no_harm(tmp_path: Path)
     node = make(tmp_path)
     try:
         with pytest.raises(UsageError):
-            node.call(lambda raft: raft.propose([])).result(DEADLINE_S)
+            node.call(lambda raft: raft.check_proposal([])).result(DEADLINE_S)
         assert propose(node).result(DEADLINE_S).index > 0
     finally:
         node.stop(DEADLINE_S)
@@ -485,43 +478,14 @@ def test_callers_do_not_wait_for_ever_on_an_engine_that_hangs(tmp_path: Path) ->
         node.stop(DEADLINE_S)
 
 
-def test_a_read_of_what_is_not_applied_yet_does_not_wait_for_ever(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_read_of_what_is_not_applied_yet_does_not_wait_for_ever(tmp_path: Path) -> None:
     node = make(tmp_path, read_timeout_s=0.2)
     release = hold(node)
     try:
-        replicator = SimpleNamespace(answered=node.machine.applied_index + 1)
-        with monkeypatch.context() as patched:
-            patched.setattr(node, "replicator", lambda group: replicator)
-            with pytest.raises(UnavailableError, match="does not answer"):
-                node.catch_up()
+        with pytest.raises(UnavailableError, match="does not answer"):
+            node.catch_up(0, node.machine.applied_index + 1)
     finally:
         release.set_result(None)
-        node.stop(DEADLINE_S)
-
-
-def test_an_engine_answers_while_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write, full = os.pwritev, threading.Event()
-
-    def write_or_not(*arguments: Any) -> int:
-        if full.is_set():
-            raise OSError(errno.ENOSPC, "full")
-        return write(*arguments)
-
-    monkeypatch.setattr(workers, "QUICK_S", DEADLINE_S)
-    node = make(tmp_path, read_timeout_s=1.0, native_replication=False)
-    try:
-        with monkeypatch.context() as patched:
-            patched.setattr(os, "pwritev", write_or_not)
-            patched.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=0, f_frsize=4096))
-            full.set()
-            waiting = propose(node)
-            eventually(lambda: node.lacks_space, "a full disk")
-            assert node.status()["lacks_space"]
-            full.clear()
-            assert waiting.result(DEADLINE_S).index
-    finally:
         node.stop(DEADLINE_S)
 
 
@@ -558,18 +522,3 @@ def test_a_node_is_alone_until_somebody_comes(tmp_path: Path) -> None:
         assert not other.decides_alone()
     finally:
         other.stop(DEADLINE_S)
-
-
-def test_the_fast_path_takes_no_writes_while_much_waits_for_a_majority(tmp_path: Path) -> None:
-    node = make(tmp_path, Silence(), check_quorum=False, uncommitted_bytes_max=4096)
-    try:
-        term = elect(node)
-        acknowledge(node, term, 1)
-        write = propose(node, bytes(3000), term)
-        wait_for_last(node, 2)
-        assert not node.requests(0).accepts_writes()
-        acknowledge(node, term, 2)
-        write.result(DEADLINE_S)
-        assert node.requests(0).accepts_writes()
-    finally:
-        node.stop(DEADLINE_S)

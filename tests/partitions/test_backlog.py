@@ -36,21 +36,21 @@ def test_what_somebody_waits_for_is_applied_first(
         table = db.create_table("events", SCHEMA, ["id"], partitions=PARTITIONS)
         plain = db.create_table("plain", SCHEMA, ["id"])
         rows = pa.table({"id": range(1000)})
-        for _ in range(3):  # From then on writes are answered before they are applied.
-            table.write(rows), plain.write(rows)
+        table.write(rows), plain.write(rows)
         assert (table.count_rows(), plain.count_rows()) == (1000, 1000)
         monkeypatch.setattr(type(applier), "quick", False)
         monkeypatch.setattr(ApplyJob, "run", held)
+        large = pa.table({"id": range(50_000 * PARTITIONS)})  # Too much for the committing thread to apply.
         try:
-            table.write(rows)
+            table.write_async(large)
             eventually(lambda: applier.outstanding >= PARTITIONS, "a backlog")
             if wanted == "the catalog":
-                group, index = 0, plain.write(rows)
+                group = 0
+                plain.write_async(large.slice(0, 50_000))
                 eventually(lambda: applier.outstanding > PARTITIONS, "its job")
             else:
                 group = next(reversed(applier._others)).group
-                index = node.answered(group)
-            applied = node.applying(group, index)
+            applied = node.applying(group, node.machines[group].applied_index + 1)
             for _ in range(2):
                 node.status()  # A whole turn of the engine lies between the two.
         finally:

@@ -15,7 +15,7 @@ from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 from server.test_calls import ANSWER, CALL
 
 import marble
-from marble._core.net import REFUSED
+from marble._core.node import REFUSED
 from marble.client.call_streams import CallStreams
 from marble.client.leader_client import open_session
 from marble.config import SqlConfig

@@ -25,7 +25,7 @@ from marble.lsm.catalog import Catalog
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.requests import TableChange
 from marble.model.schema import TableInfo
-from marble.server.group_services import GroupServices
+from marble.server.change_streams import not_held
 from marble.transport.security.files import PLAIN
 from marble.transport.wire.calls import GROUP_HEADER
 from marble.types import EntryKind
@@ -199,9 +199,8 @@ def test_a_table_that_is_made_meanwhile_is_not_taken_for_another_kind(looks_befo
         def tables(self) -> list[TableInfo]:
             return self.catalog.tables()
 
-    services = object.__new__(GroupServices)
-    services._backend = SimpleNamespace(machine=Machine(), node=SimpleNamespace(options=SimpleNamespace(node_id=1)))
-    assert isinstance(services._elsewhere(group_of(info.id, 0)), UnavailableError)
+    backend = SimpleNamespace(machine=Machine(), node=SimpleNamespace(options=SimpleNamespace(node_id=1)))
+    assert isinstance(not_held(backend, group_of(info.id, 0)), UnavailableError)
 
 
 def test_a_header_names_a_partition_or_is_refused(cluster: Cluster, db: marble.Database) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 from calm_cluster import cluster
+from raft.test_backlog import BACKLOG_MIN
 
 from marble._core.raft import Proposal
 from marble.lsm.payload import encode_command
 from marble.node.node import GROUP
-from marble.raft.follower import BACKLOG_MIN
 from marble.replica.futures import promise
 from marble.testing.loop import SECOND
 from marble.transport.wire.codec import Envelope

@@ -23,7 +23,6 @@ from marble.model.joint_changes import Answer, Steps, carried_out
 from marble.node import joint_changes as finishing
 from marble.node.node import Node
 from marble.replica.futures import Offer, OfferStream, promise
-from marble.server import client_streams
 from marble.transport.stream import limits
 from marble.types import EntryKind
 
@@ -76,7 +75,6 @@ def bank(make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch) 
         for owner in (first[0], first[1], second[0]):
             accounts.write({"owner": owner, "money": 0})
         # Each of these would end a wait after a while.
-        monkeypatch.setattr(client_streams, "SLOW_S", DEADLINE_S)
         monkeypatch.setattr(call_streams, "SILENT_S", NEVER_S)
         monkeypatch.setattr(leader_client, "FIRST_ATTEMPT_S", NEVER_S)
         monkeypatch.setattr(leader_client, "ATTEMPT_TIMEOUT_S", NEVER_S)
@@ -100,24 +98,21 @@ def test_steps_pass_what_their_client_has_waiting(
 ) -> None:
     offers = bank.node.requests(bank.group)._held
     calls: list[Future[None]] = []
-    waiting: list[Offer] = []
 
     def call() -> None:
         for _ in range(callers):
             calls.append(pool.submit(change, bank))
-            eventually(lambda: len(offers.waiting) == len(calls), "a change that waits")
-        waiting.extend(offers.waiting)
+            # The client holds further changes back while two messages are unanswered.
+            eventually(lambda: len(offers.waiting) >= min(2, len(calls)), "a change that waits")
 
     with ThreadPoolExecutor(callers) as pool:
         bank.pay(call)
-    assert [offer.future.exception(DEADLINE_S) for offer in waiting] == [None] * callers, "none waited in vain"
     assert [each.result() for each in calls] == [None] * callers
     assert bank.db.table("accounts").get(bank.held) == {"owner": bank.held, "money": money}
 
 
 @pytest.mark.parametrize("deletes", [False, True], ids=["write", "delete"])
 def test_the_node_s_own_process_waits_for_held_rows_too(bank: Bank, deletes: bool) -> None:
-    """Its writes are answered before they are applied, if it knows that applying cannot refuse them."""
     table, offers = bank.own.table("accounts"), bank.node.requests(bank.group)._held
     calls: list[Future[int]] = []
 
@@ -146,7 +141,7 @@ def test_a_look_up_in_several_partitions_waits_for_held_rows(bank: Bank, own: bo
     def call() -> None:
         assert table.get_many([bank.free, bank.other])["money"].to_pylist() == [0, 0]
         calls.append(pool.submit(table.get_many, keys))
-        eventually(lambda: bank.node.requests(bank.group).watchers or calls[0].done(), "a read that waits")
+        eventually(lambda: bank.node.replicator(bank.group).watchers or calls[0].done(), "a read that waits")
 
     table.get_many(keys)
     with ThreadPoolExecutor(1) as pool:
@@ -161,7 +156,7 @@ def test_so_does_a_small_scan(bank: Bank, own: bool) -> None:
 
     def call() -> None:
         calls.append(pool.submit(table.scan(limit=9).to_table))
-        eventually(lambda: bank.node.requests(bank.group).watchers or calls[0].done(), "a read that waits")
+        eventually(lambda: bank.node.replicator(bank.group).watchers or calls[0].done(), "a read that waits")
 
     table.scan(limit=9).to_table()
     with ThreadPoolExecutor(1) as pool:
@@ -178,7 +173,7 @@ def test_a_held_row_takes_no_other_look_up_away_from_the_leader(bank: Bank) -> N
     def call() -> None:
         bank.monkeypatch.setattr(small_reads.SmallReads, "_refused", refused.append)
         calls.append(pool.submit(table.get, bank.held))
-        eventually(lambda: bank.node.requests(bank.group).watchers or calls[0].done(), "a read that waits")
+        eventually(lambda: bank.node.replicator(bank.group).watchers or calls[0].done(), "a read that waits")
 
     table.get(bank.held)
     with ThreadPoolExecutor(1) as pool:
@@ -219,7 +214,8 @@ def test_nothing_is_held_anew_that_somebody_waits_for(bank: Bank) -> None:
         bank.monkeypatch.setattr(joint_changes, "carried_out", carried_out)
         for each in (lambda: bank.db.table("accounts").alter(add={"note": pa.string()}), pay_others):
             calls.append(pool.submit(each))
-            eventually(lambda: len(offers.waiting) == len(calls), "a change that waits")
+            # The client holds further changes back while two messages are unanswered.
+            eventually(lambda: len(offers.waiting) >= min(2, len(calls)), "a change that waits")
 
     with ThreadPoolExecutor(2) as pool:
         bank.pay(call)

@@ -158,12 +158,10 @@ def test_a_stream_that_gives_no_answer_is_not_waited_for(
     with connect(cluster) as db, ExitStack() as stack:
         table = filled(db, "silent")
         shortly(table, KEYS)
-        latest, goes_on, present = rows(0, len(KEYS), "new"), threading.Event(), client_streams._Tables.present
+        latest, goes_on, present = rows(0, len(KEYS), "new"), threading.Event(), client_streams._Calls.present
         table.write(latest)
         stack.callback(goes_on.set)
-        monkeypatch.setattr(
-            client_streams._Tables, "present", lambda *args: goes_on.wait(WAIT_S * 2) and present(*args)
-        )
+        monkeypatch.setattr(client_streams._Calls, "present", lambda *args: goes_on.wait(WAIT_S * 2) and present(*args))
         assert table.get_many(KEYS).to_pylist() == latest.to_pylist()
         goes_on.set()
         db.drop_table("silent")

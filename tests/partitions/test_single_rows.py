@@ -18,11 +18,9 @@ import marble
 import marble.aio
 from marble.database.partitions import Partitions
 from marble.database.spread_changes import SpreadChanges
-from marble.database.window import failed
 from marble.errors import NotLeaderError, OutcomeUnknownError, UsageError
 from marble.node import local_writes
 from marble.node.node import Node
-from marble.node.pending_requests import PendingRequests
 
 SCHEMA = pa.schema([("shop", pa.string()), ("id", pa.int32()), ("count", pa.int64())])
 KEYS = [(shop, number) for shop in ("a", "bü", "") for number in range(-4, 8)]
@@ -205,17 +203,16 @@ def test_the_parts_of_a_small_batch_survive(tmp_path: Path, long_ways: list[str]
 
 
 @pytest.mark.parametrize("error", [NotLeaderError("another node leads"), OutcomeUnknownError("not decided")])
-def test_a_part_that_is_left_to_the_core_goes_again_only_if_it_was_refused(
+def test_a_part_that_failed_goes_again_only_if_it_was_refused(
     tmp_path: Path, long_ways: list[str], monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
-    write_own = local_writes.write_own
+    write_local = local_writes.write_local
     with marble.open(tmp_path / "db") as db:
         table = spread_table(db, long_ways)
         # The first part is not in the log.
         monkeypatch.setattr(
-            local_writes, "write_own", lambda entries, most: [(99, 1, False), *write_own([*entries][1:], most)]
+            local_writes, "write_local", lambda entries, *rest: [error, *write_local([*entries][1:], *rest)]
         )
-        monkeypatch.setattr(PendingRequests, "claim", lambda *_: failed(error))
         if isinstance(error, NotLeaderError):
             write_all(table, 1)
             assert table.get_many(KEYS).to_pylist() == all_rows(1)

@@ -65,6 +65,4 @@ def test_a_lease_that_wakes_it_counts_from_then(
         slept = time.time()
         eventually(lambda: time.time() > slept + 3, "some seconds of it")
         with db.lease("one", table=table, partition=0):
-            for node in nodes:
-                node.catch_up(group)
             assert max(node.machines[group].time_us for node in nodes) / 1e6 > slept + 1

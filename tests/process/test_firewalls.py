@@ -50,19 +50,19 @@ def play(cluster: Cluster) -> None:
     rule = f"type filter hook input priority 0; tcp dport != {{{ports}}} tcp sport != {{{ports}}} drop;"
     with marble.connect(url, timeout_s=60) as db, marble.connect(url, timeout_s=60) as listener:
         table = db.create_table("t", SCHEMA, ["id"])
-        cluster.await_fast_path(lambda: table.write(rows(0, 1)))
+        table.write(rows(0, 1))
         with listener.table("t").changes() as changes:
             subprocess.run(["nft", f"table inet wall {{ chain in {{ {rule} }}; }}"], check=True)
             table.write(rows(1, 2))
             assert next(changes)["id"].to_pylist() == [1]
 
         def streams() -> set[object]:
-            """Those to the leader, of its fast path, and of its heartbeats."""
+            """Those to the leader, of its replicator, and of its heartbeats."""
             leader = cluster.leader()
             node = cluster.servers[leader].backend.node
             found = {db._backend._call_streams.at(cluster.config.endpoints[leader])}
             found |= {link._control._stream for link in node._transport._peers.links.values()}
-            return {*found, *node.fast_path._streams.copy().values()} - {None}
+            return {*found, *node.replication._streams.copy().values()} - {None}
 
         def ways() -> list[str]:
             report = examine([*cluster.config.endpoints.values()])
@@ -76,7 +76,7 @@ def play(cluster: Cluster) -> None:
             subprocess.run(["nft", "delete table inet wall"], check=True)
             writer.wait_for_more()
         assert table.count_rows() == writer.written
-        cluster.await_fast_path(lambda: table.write(rows(0, 1)))
+        table.write(rows(0, 1))
 
 
 def fall_silent(hook: str) -> None:

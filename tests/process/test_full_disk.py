@@ -73,10 +73,14 @@ print("whole")
 """
 
 OWN_WRITES = """
-import sys
+import random, sys
 import pyarrow as pa
+from marble._core.apply import Applier
+from marble._core.node import Replicators, write_local
+from marble._core.raft import Proposal
 from marble._core.rows import PlainTable
-from marble._core.net import Replicator, write_own
+from marble.raft.config import RaftConfig
+from marble.types import EntryKind, Members
 from marble.logstore.log import Log
 from marble.runtime.env import SystemFiles
 
@@ -85,23 +89,26 @@ def ask(word):
     assert sys.stdin.readline() == "done\\n"
 
 class Owner:
-    def news(self):
-        pass
+    lane_of = time_us = staticmethod(lambda *_: 0)
+    notifier = staticmethod(lambda group: lambda: None)
+    own_entry = staticmethod(lambda members: (Proposal(EntryKind.NOOP, 0, None), None))
+    roll = staticmethod(lambda full: log.roll(full=full))
 
 def write(nbytes):
     rows = pa.record_batch({"id": [1], "text": ["x" * nbytes]})
-    ((_, _, committed),) = write_own([(replicator, ((PlainTable(1, rows.schema, [0]), rows),), 0)], 16 << 20)
-    return committed
+    write_local([(replicator, [(PlainTable(1, rows.schema, [0]), rows)])], 16 << 20, 0.001)
+    return replicator.log.persisted_index == replicator.log.last_index
 
 files = SystemFiles(sys.argv[1])
 files.make_directory("")
 log = Log.open(files)
 log.appender.wait_for_space(True)
-replicator = Replicator(0, 1, log.appender, Owner())
-replicator.hold()
-replicator.lead(1, 0, 0, 1, 1 << 20)
-replicator.accept(True, lambda: 5)
-replicator.release()
+replicators = Replicators(1, log.appender, Owner)
+replicator = replicators.get(0)
+replicator.open(RaftConfig(1, 10, 1, random=random.Random(1)), 1, 1)
+replicator.start(Owner, Applier())
+replicator.lead(Members((1,)))
+replicator.settle(1, 1 << 30, lambda: 5, False, None)
 """
 
 TORN_FRAME = (
@@ -113,9 +120,9 @@ ask("fill")
 assert not write(4 << 20)  # Its caller gives up when a part is written.
 ask("empty")
 log.roll()
-assert replicator.sync()
+assert replicators.sync([replicator])
 log.close()
-assert Log.open(files).last_index(0) == 2
+assert Log.open(files).last_index(0) == 3
 print("whole")
 """
 )
@@ -133,9 +140,9 @@ with open(sys.argv[1] + ".rest", "wb", buffering=0) as rest, contextlib.suppress
 assert not write(1 << 20)
 assert b"x" * 100 not in segment.read_bytes()  # Behind shorter frames it would look like damage.
 ask("empty")
-replicator.sync()
+replicators.sync([replicator])
 log.close()
-assert Log.open(files).last_index(0) == 2
+assert Log.open(files).last_index(0) == 3
 print("whole")
 """
 )
@@ -146,7 +153,7 @@ LATE_ERROR = (
 assert write(110_000)  # The zeros behind it are in the file, although its writer goes on without them.
 log.roll()
 log.close()
-assert Log.open(files).last_index(0) == 1
+assert Log.open(files).last_index(0) == 2
 """
 )
 

@@ -43,7 +43,7 @@ def play(cluster: Cluster, role: str) -> None:
     node, hangs = cluster.leader() if role == "leader" else cluster.follower(), Path(os.environ["SYNCS_HANG"])
     endpoints = cluster.config.endpoints
     own = cluster.servers[node].database.create_table("t", SCHEMA, ["id"])
-    cluster.await_fast_path(lambda: own.write(rows(0, 1)))
+    own.write(rows(0, 1))
     with (
         own.changes() as changes,
         marble.connect("grpc://" + ",".join(dict.fromkeys([endpoints[node], *endpoints.values()]))) as db,

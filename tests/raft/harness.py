@@ -30,6 +30,7 @@ outgoing=1,2,3 learners=4 learners_next=3 auto_leave``, what is empty left out):
     persist ID [n=1]             the first n writes under way are durable: report the last, then send what waited
     apply ID [n=1]               the first n spans that wait are applied
     hold ID disk | apply         from now on its writes, or what is to be applied, wait for `persist` or `apply`
+    lazy ID                      from now on its appends are made only by `ready`
     go ID disk | apply           no longer
     process [ID ...]             ready and persist until there is nothing to do
     snapshot ID                  of what is applied       purge ID INDEX
@@ -49,12 +50,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from raft.driven import Raft, Ready, Span
 from raft.wording import read_change, read_members, read_option, show, show_members, show_span
 
-from marble._core.raft import EntrySpan, TermIndex
+from marble._core.replication import EntrySpan, TermIndex
 from marble.errors import MarbleError
-from marble.raft.core import MemoryStorage, Raft, RaftConfig
-from marble.raft.messages import Message, MessageKind, Ready, Span
+from marble.raft.core import MemoryStorage, RaftConfig
+from marble.raft.messages import Message, MessageKind
 from marble.types import HardState, Members, Role, SnapshotMeta, Transition
 
 CLOCK_START_US = 1_000_000
@@ -142,6 +144,7 @@ class Harness:
             "persist": lambda args, options: self.persist(int(args[0]), int(options.get("n", "1"))),
             "apply": lambda args, options: self.apply(int(args[0]), int(options.get("n", "1"))),
             "hold": lambda args, _: self.held.add((int(args[0]), args[1])),
+            "lazy": lambda args, _: setattr(self._raft(args), "pulls_at_once", False),
             "go": lambda args, _: self.held.remove((int(args[0]), args[1])),
             "process": lambda args, _: self.process(self._ids(args)),
             "snapshot": lambda args, _: self.snapshot(int(args[0])),
@@ -256,7 +259,7 @@ class Harness:
             return False
         ready = raft.ready()
         for event in ready.events:
-            noop = f" no-op at {event.noop_index}" if event.noop_index else ""
+            noop = f" no-op at {raft.replication.noops[event.term]}" if event.role is Role.LEADER else ""
             self.output.append(f"{node}: {event.role.value} term={event.term} leader={event.leader}{noop}")
         for made in ready.memberships:
             self.changes[made.index, made.term] = made.members
@@ -294,6 +297,7 @@ class Harness:
         self._apply_unless_held(node)
         for ready, _, _ in done:
             self._send(ready.messages_after_persist)
+        self._send(self.nodes[node].take_released())
 
     def _apply_unless_held(self, node: int) -> None:
         if (node, "apply") not in self.held:

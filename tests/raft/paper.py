@@ -6,8 +6,10 @@ import random
 from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
-from marble._core.raft import EntrySpan
-from marble.raft.core import MemoryStorage, Raft, RaftConfig
+from raft.driven import Raft
+
+from marble._core.replication import EntrySpan
+from marble.raft.core import MemoryStorage, RaftConfig
 from marble.raft.membership import members_of
 from marble.raft.messages import Message, MessageKind
 from marble.types import HardState, Members, Role, SnapshotMeta

@@ -11,13 +11,14 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
+from raft.driven import Raft, Ready
 from raft.random_node import Node, Row, Violation, Write
 
-from marble._core.raft import EntrySpan, TermIndex
+from marble._core.replication import EntrySpan, TermIndex
 from marble.errors import UnavailableError, UsageError
-from marble.raft.core import MemoryStorage, Raft, RaftConfig
+from marble.raft.core import MemoryStorage, RaftConfig
 from marble.raft.membership import Membership, members_of
-from marble.raft.messages import Message, MessageKind, Ready
+from marble.raft.messages import Message, MessageKind
 from marble.raft.quorum import VoteResult
 from marble.types import Change, ChangeKind, Members, Role, SnapshotMeta, Transition
 
@@ -166,9 +167,8 @@ class RandomCluster:
             return
         ready = node.raft.ready()
         for event in ready.events:
-            if event.noop_index:
-                node.payloads[event.noop_index, event.term] = f"noop {node.id} {event.term}"
             if event.role is Role.LEADER:
+                node.payloads[node.raft.replication.noops[event.term], event.term] = f"noop {node.id} {event.term}"
                 self._elected(node, event.term)
         for each in ready.memberships:
             payload = f"members {node.id} {each.term} {each.index} {each.members}"

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
-from marble.raft.core import Raft
+from raft.driven import Raft
+
 from marble.raft.messages import Message
 from marble.types import HardState, SnapshotMeta
 

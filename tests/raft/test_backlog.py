@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from raft.driven import Raft
 from raft.paper import accept, append, carry_out, commit_noop, make, make_leader, message, of_kind
 
-from marble._core.raft import EntrySpan
-from marble.raft.core import Raft
-from marble.raft.follower import BACKLOG_MIN
-from marble.raft.lending import Done
 from marble.raft.messages import Message, MessageKind
 from marble.types import Change, ChangeKind, HardState, Role
 
+BACKLOG_MIN = 100
 MANY = 3 * BACKLOG_MIN
 
 
@@ -20,7 +18,7 @@ def told(follower: Raft, sent: Message) -> int:
     follower.step(sent)
     ready = follower.ready()
     follower.persisted(ready.number)
-    (answer,) = (*ready.messages, *ready.messages_after_persist)
+    (answer,) = (*ready.messages, *ready.messages_after_persist, *follower.take_released())
     assert not answer.reject
     return answer.reject_hint
 
@@ -99,8 +97,11 @@ def test_a_leader_asks_until_it_is_over() -> None:
     leader.step(accept(3, 1, 1))
     leader.step(message(MessageKind.APPEND_ENTRIES_RESPONSE, 3, 1, log_index=1, reject_hint=MANY))
     carry_out(leader)
-    assert all(map(leader.lend_peer, (2, 3)))
-    leader.absorb(Done([EntrySpan.of(2, [1], [10])], 2, 2, {2: 2, 3: 2}))
+    leader.propose([10])
+    carry_out(leader)
+    leader.step(accept(2, 1, 2))
+    leader.step(message(MessageKind.APPEND_ENTRIES_RESPONSE, 3, 1, log_index=2, reject_hint=MANY))
+    leader.progress[3].fed = True  # As by an acknowledgement on a stream.
     for _ in range(5):
         leader.tick()
         assert 3 in [each.to for each in of_kind(carry_out(leader), MessageKind.HEARTBEAT)]

@@ -7,13 +7,13 @@ import random
 from pathlib import Path
 
 import pytest
+from raft.driven import Raft, Span
 
 import marble.raft
-from marble._core.raft import EntrySpan, TermIndex
+from marble._core.replication import EntrySpan, TermIndex
 from marble.errors import CorruptionError, InvariantError, ProtocolError, UsageError
-from marble.raft.core import MemoryStorage, Raft, RaftConfig
-from marble.raft.log import RaftLog
-from marble.raft.messages import Message, MessageKind, ReadState, Span
+from marble.raft.core import MemoryStorage, RaftConfig
+from marble.raft.messages import Message, MessageKind, ReadState
 from marble.raft.reads import READS_MAX
 from marble.types import HardState, Role
 
@@ -148,12 +148,9 @@ def test_refused_message_changes_nothing() -> None:
 
 
 def test_committed_entries_are_never_truncated() -> None:
-    entries = TermIndex()
-    entries.append(EntrySpan.of(1, [1, 1, 1]))
-    log = RaftLog(entries, 2, 0)
-    with pytest.raises(InvariantError):
-        log.splice(EntrySpan.of(2, [2]))
-    assert log.terms() == [1, 1, 1]
+    raft = make(2, log=[1, 1, 1], hard_state=HardState(1, 0, 2))
+    raft.step(append(1, 2, 2, 1, 1, 2))
+    assert raft.log.terms() == [1, 1, 1]
 
 
 def test_persisted_takes_only_numbers_that_were_given_out() -> None:
@@ -163,11 +160,10 @@ def test_persisted_takes_only_numbers_that_were_given_out() -> None:
         raft.persisted(1)
 
 
-def test_applied_takes_only_what_was_given_out() -> None:
-    raft = make(log=[1, 1], hard_state=HardState(1, 0, 2))
+def test_only_committed_entries_can_be_applied() -> None:
+    raft = make(log=[1, 1, 1], hard_state=HardState(1, 0, 2))
     with pytest.raises(InvariantError):
-        raft.applied(1)
-    raft.ready()
+        raft.applied(3)
     raft.applied(2)
     raft.applied(1)
     assert raft.applied_index == 2
@@ -252,19 +248,18 @@ def test_heartbeat_response_of_an_unstable_term_waits() -> None:
     assert [m.kind for m in raft.ready().messages] == [MessageKind.HEARTBEAT_RESPONSE]
 
 
-def test_acknowledgement_held_back_is_not_given_out_by_a_later_ready_without_a_write() -> None:
+def test_entries_are_acknowledged_only_as_far_as_they_are_durable() -> None:
     raft = make(2)
     raft.step(append(1, 2, 1, 0, 0, 1, 1))
     first = raft.ready()
     raft.step(append(1, 2, 1, 2, 1))
-    assert raft.ready().messages_after_persist == ()
     raft.step(append(1, 2, 1, 2, 1, 1))
-    third = raft.ready()
-    assert [m.log_index for m in third.messages_after_persist] == [3]
+    second = raft.ready()
+    assert not any(ready.messages or ready.messages_after_persist for ready in (first, second))
     raft.persisted(first.number)
-    assert [m.log_index for m in raft.ready().messages] == [2]
-    raft.persisted(third.number)
-    assert not raft.has_ready()
+    assert [m.log_index for m in raft.ready().messages] == [2, 2]
+    raft.persisted(second.number)
+    assert [m.log_index for m in raft.ready().messages] == [3]
 
 
 def test_noop_that_was_replaced_before_any_ready_is_not_announced() -> None:
@@ -274,12 +269,13 @@ def test_noop_that_was_replaced_before_any_ready_is_not_announced() -> None:
     assert raft.role is Role.LEADER
     raft.step(append(2, 1, 9, 1, 1, 9))
     ready = raft.ready()
-    assert [(event.role, event.noop_index) for event in ready.events] == [(Role.LEADER, 0), (Role.FOLLOWER, 0)]
+    assert [event.role for event in ready.events] == [Role.LEADER, Role.FOLLOWER]
     assert ready.append == Span(2, 3)
 
 
 def test_leader_drops_what_it_had_not_sent_when_it_is_deposed() -> None:
     raft = make_leader()
+    raft.pulls_at_once = False
     raft.propose([5])
     raft.step(append(3, 1, 2, 1, 1, 2))
     ready = raft.ready()
@@ -309,9 +305,9 @@ def test_read_confirmed_by_a_context_that_was_never_sent_is_not() -> None:
     raft = make_leader()
     raft.read_index(1)
     raft.ready()
-    raft.step(response(MessageKind.HEARTBEAT_RESPONSE, 2, 1, context=2**62 + 2**61))
+    raft.step(response(MessageKind.CONFIRM_RESPONSE, 2, 1, context=2**62 + 2**61))
     assert not raft.has_ready()
-    raft.step(response(MessageKind.HEARTBEAT_RESPONSE, 2, 1, context=0))
+    raft.step(response(MessageKind.CONFIRM_RESPONSE, 2, 1, context=0))
     assert not raft.has_ready()
 
 
@@ -322,17 +318,15 @@ def test_reads_are_bounded() -> None:
     assert raft.ready().reads == (ReadState(READS_MAX, 0),)
 
 
-def test_read_is_answered_with_the_commit_index_at_its_time() -> None:
+def test_a_read_index_is_at_least_the_commit_index_at_the_request() -> None:
     raft = make_leader()
-    raft.read_index(1)
     raft.propose([1])
     raft.step(response(MessageKind.APPEND_ENTRIES_RESPONSE, 2, 1, log_index=2))
     settle(raft)
-    assert raft.commit_index == 2
-    raft.read_index(2)
+    raft.read_index(1)
     context = next(m.context for m in raft.ready().messages if m.context)
-    raft.step(response(MessageKind.HEARTBEAT_RESPONSE, 2, 1, context=context))
-    assert raft.ready().reads == (ReadState(1, 1), ReadState(2, 2))
+    raft.step(response(MessageKind.CONFIRM_RESPONSE, 2, 1, context=context))
+    assert raft.ready().reads == (ReadState(1, 2),)
 
 
 def test_uncommitted_entries_inherited_from_earlier_terms_do_not_count() -> None:
@@ -403,7 +397,8 @@ def test_follower_of_a_log_that_starts_late_names_no_term_before_its_start() -> 
     raft = Raft(RaftConfig(2, 10, 1, random=random.Random(1)), storage)
     # All that is known here is of term 4: a log with term 3 at 12 can agree with this one only where it is forgotten.
     raft.step(append(1, 2, 5, 12, 3))
-    (answer,) = raft.ready().messages_after_persist
+    raft.persisted(raft.ready().number)
+    (answer,) = raft.take_released()
     assert (answer.reject, answer.log_index, answer.reject_hint, answer.log_term) == (True, 12, 9, 0)
 
 
@@ -429,4 +424,4 @@ def test_the_core_is_pure() -> None:
             elif isinstance(node, ast.ImportFrom):
                 names = [node.module or ""]
             for name in names:
-                assert name == "marble._core.raft" or name.startswith(allowed), f"{path.name} imports {name}"
+                assert name == "marble._core.replication" or name.startswith(allowed), f"{path.name} imports {name}"

@@ -6,13 +6,14 @@ import random
 from dataclasses import replace
 
 import pytest
+from raft.driven import MembershipProposed, Raft, Span
 from raft.paper import accept, append, carry_out, commit_noop, make, make_leader, message, of_kind
 
-from marble._core.raft import EntrySpan, TermIndex
+from marble._core.replication import EntrySpan, TermIndex
 from marble.errors import CorruptionError, InvariantError, NotLeaderError, ProtocolError, UnavailableError, UsageError
-from marble.raft.core import MemoryStorage, Raft, RaftConfig
-from marble.raft.messages import PRIORITY_MAX, MembershipProposed, Message, MessageKind, ReadState, Span
-from marble.raft.reads import ROUNDS_MAX
+from marble.raft.core import MemoryStorage, RaftConfig
+from marble.raft.messages import PRIORITY_MAX, Message, MessageKind, ReadState
+from marble.raft.reads import HEARTBEATS_MAX
 from marble.types import MEMBERS_MAX, Change, ChangeKind, HardState, Members, Role, SnapshotMeta, Transition
 
 GROUP = Members((1, 2, 3))
@@ -255,7 +256,7 @@ def test_new_member_is_not_taken_for_silent_at_once() -> None:
 
 
 def test_reads_of_who_was_removed_as_leader_are_to_be_asked_again() -> None:
-    raft = make_leader()
+    raft = make_leader(voters=4)
     commit_noop(raft)
     raft.propose_membership([remove(1)])
     carry_out(raft)
@@ -263,6 +264,7 @@ def test_reads_of_who_was_removed_as_leader_are_to_be_asked_again() -> None:
     raft.step(message(MessageKind.READ_INDEX, 3, 1, context=9))
     carry_out(raft)
     raft.step(accept(2, 1, 2))
+    raft.step(accept(3, 1, 2))
     answers: list[ReadState] = []
     sent: list[Message] = []
     while raft.has_ready():
@@ -271,7 +273,7 @@ def test_reads_of_who_was_removed_as_leader_are_to_be_asked_again() -> None:
         answers += ready.reads
         sent += [*ready.messages, *ready.messages_after_persist]
         if ready.committed:
-            raft.apply_membership(Members((2, 3)))
+            raft.apply_membership(Members((2, 3, 4)))
             raft.applied(ready.committed.end - 1)
     assert answers == [ReadState(7, 0)]
     assert [(m.to, m.reject, m.context) for m in of_kind(sent, MessageKind.READ_INDEX_RESPONSE)] == [(3, True, 9)]
@@ -292,8 +294,8 @@ def test_change_that_makes_the_quorum_smaller_confirms_reads() -> None:
     raft.propose_membership([remove(4)])
     carry_out(raft)
     raft.read_index(1)
-    context = of_kind(carry_out(raft), MessageKind.HEARTBEAT)[0].context
-    raft.step(message(MessageKind.HEARTBEAT_RESPONSE, 2, 1, context=context))
+    context = of_kind(carry_out(raft), MessageKind.CONFIRM)[0].context
+    raft.step(message(MessageKind.CONFIRM_RESPONSE, 2, 1, context=context))
     assert raft.ready().reads == ()
     raft.step(accept(2, 1, 2))
     raft.step(accept(3, 1, 2))
@@ -301,7 +303,7 @@ def test_change_that_makes_the_quorum_smaller_confirms_reads() -> None:
     assert (ready.committed, ready.reads) == (Span(2, 3), ())
     raft.apply_membership(Members((1, 2, 3)))
     raft.applied(2)
-    assert raft.ready().reads == (ReadState(1, 1),)
+    assert raft.ready().reads == (ReadState(1, 2),)
 
 
 # Snapshots.
@@ -353,7 +355,7 @@ def test_second_snapshot_before_the_first_is_durable() -> None:
     raft.step(message(MessageKind.INSTALL_SNAPSHOT, 2, 1, log_index=12, log_term=1, members=GROUP))
     later = raft.ready()
     raft.persisted(ready.number)
-    assert (raft.persisted_index, raft.commit_index) == (0, 12)
+    assert (raft.persisted_index, raft.commit_index) == (9, 12)
     raft.persisted(later.number)
     assert (raft.persisted_index, raft.commit_index, raft.hard_state.commit) == (12, 12, 12)
 
@@ -398,7 +400,7 @@ def test_acknowledgement_that_does_not_reach_the_log_leaves_a_snapshot_under_way
     assert of_kind(carry_out(raft), MessageKind.APPEND_ENTRIES)[0].log_index == 7
 
 
-def test_rounds_that_nobody_answers_are_bounded() -> None:
+def test_heartbeats_that_nobody_answers_are_bounded() -> None:
     raft = make(lease_reads=True)
     raft.randomized_election_timeout = 10
     for _ in range(10):
@@ -408,13 +410,13 @@ def test_rounds_that_nobody_answers_are_bounded() -> None:
     carry_out(raft)
     commit_noop(raft)
     contexts = []
-    for now_us in range(1, ROUNDS_MAX + 2):
-        raft.read_index(now_us, now_us)
+    for now_us in range(1, HEARTBEATS_MAX + 2):
+        raft.tick(now_us)
+        raft.step(message(MessageKind.HEARTBEAT_RESPONSE, 2, 1))
         contexts.append(of_kind(carry_out(raft), MessageKind.HEARTBEAT)[0].context)
     assert contexts == sorted(set(contexts))
-    # The oldest is forgotten: its answer confirms a read, and gives no lease.
+    # The oldest is forgotten: its answer gives no lease.
     raft.step(message(MessageKind.HEARTBEAT_RESPONSE, 2, 1, context=contexts[0]))
-    assert raft.ready().reads == (ReadState(1, 1),)
     assert raft.lease_until_us == 0
     raft.step(message(MessageKind.HEARTBEAT_RESPONSE, 2, 1, context=contexts[1]))
     assert raft.lease_until_us > 0

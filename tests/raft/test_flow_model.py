@@ -11,13 +11,12 @@ import random
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from raft.driven import Raft
 
-from marble._core.raft import EntrySpan, TermIndex
+from marble._core.replication import EntrySpan, TermIndex
 from marble.errors import UnavailableError
 from marble.raft.config import MemoryStorage, RaftConfig
-from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
-from marble.raft.progress import ProgressState
 from marble.types import HardState, Members, Role, SnapshotMeta
 
 LEADER, FOLLOWER, VOTER = 1, 2, 3
@@ -217,10 +216,10 @@ class FlowModel(RuleBasedStateMachine):
             return
         progress = self.leader.progress[FOLLOWER]
         assert progress.match_index < progress.next_index <= self.leader.last_index + 1
-        assert progress.inflights.count <= WINDOW
+        assert progress.inflight_messages <= WINDOW
         # By one message at most, and that only if what was under way before it left room.
-        assert progress.inflights.bytes < WINDOW_BYTES + max(APPEND_BYTES, 25)
-        if progress.state is ProgressState.SNAPSHOT:
+        assert progress.inflight_bytes < WINDOW_BYTES + max(APPEND_BYTES, 25)
+        if progress.state == "snapshot":
             # Where the log was purged beyond the snapshot meanwhile, that it arrived does not end its state.
             assert max(progress.pending_snapshot, self.leader.log.first_index - 2) >= progress.match_index
             assert progress.pending_snapshot > 0
@@ -235,7 +234,7 @@ class FlowModel(RuleBasedStateMachine):
         waited = 0
         for _ in range(HEARTBEATS_TO_HEAL):
             progress = self.leader.progress[FOLLOWER]
-            waited = waited + 1 if progress.state is ProgressState.SNAPSHOT else 0
+            waited = waited + 1 if progress.state == "snapshot" else 0
             if waited > SILENCE:
                 self.leader.report_snapshot(FOLLOWER, ok=False)
             self.leader.tick()
@@ -250,7 +249,7 @@ class FlowModel(RuleBasedStateMachine):
         assert self.leader.role is Role.LEADER
         progress = self.leader.progress[FOLLOWER]
         assert progress.match_index == self.leader.last_index == self.follower.last_index
-        assert progress.state is ProgressState.REPLICATE
+        assert progress.state == "replicate"
         assert self.follower.commit_index == self.leader.commit_index == self.leader.last_index
         first = max(self.leader.log.first_index, self.follower.log.first_index)
         ends = [raft.log.span(first, raft.last_index + 1).terms() for raft in (self.leader, self.follower)]

@@ -75,9 +75,12 @@ def test_reads_require_separate_majorities(members: Members) -> None:
                 raft.step(accept(peer, raft.term, 1))
         carry_out(raft)
         raft.read_index(7, now_us=1)
-        context = of_kind(carry_out(raft), MessageKind.HEARTBEAT)[0].context
+        raft.tick(now_us=1)
+        sent = carry_out(raft)
+        round_, beat = (of_kind(sent, kind)[0].context for kind in (MessageKind.CONFIRM, MessageKind.HEARTBEAT))
         for peer in answering:
-            raft.step(message(MessageKind.HEARTBEAT_RESPONSE, peer, raft.term, context=context))
+            raft.step(message(MessageKind.CONFIRM_RESPONSE, peer, raft.term, context=round_))
+            raft.step(message(MessageKind.HEARTBEAT_RESPONSE, peer, raft.term, context=beat))
         confirmed = decides(members, {1, *answering})
         assert (ReadState(7, 1) in raft.ready().reads) is confirmed, answering
         assert (raft.lease_until_us > 0) is confirmed, answering

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from marble._core.raft import EntrySpan
+from marble._core.replication import EntrySpan
 from marble.errors import ProtocolError
 from marble.raft.messages import Message, MessageKind
 from marble.types import INDEX_MAX, NODE_ID_MAX

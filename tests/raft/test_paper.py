@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import pytest
+from raft.driven import Raft, Ready
 from raft.paper import accept, append, carry_out, commit_noop, make, make_leader, message, of_kind
 
-from marble._core.raft import EntrySpan
+from marble._core.replication import EntrySpan
 from marble.errors import NotLeaderError
-from marble.raft.core import Raft
-from marble.raft.messages import MessageKind, ReadState, Ready
+from marble.raft.messages import MessageKind, ReadState
 from marble.types import HardState, Role
 
 # §5.1 Raft basics
@@ -402,7 +402,7 @@ def test_new_leader_commits_a_noop() -> None:
     ready = raft.ready()
     assert ready.append is not None
     assert (ready.append.first, ready.append.end) == (2, 3)
-    assert ready.events[-1].noop_index == 2
+    assert raft.replication.noop_index == 2
 
 
 def read_answers(raft: Raft) -> tuple[list[ReadState], Ready]:
@@ -417,8 +417,8 @@ def test_read_needs_a_round_of_heartbeats() -> None:
     raft.read_index(1)
     answers, ready = read_answers(raft)
     assert answers == []
-    context = of_kind(ready.messages, MessageKind.HEARTBEAT)[0].context
-    raft.step(message(MessageKind.HEARTBEAT_RESPONSE, 2, 1, context=context))
+    context = of_kind(ready.messages, MessageKind.CONFIRM)[0].context
+    raft.step(message(MessageKind.CONFIRM_RESPONSE, 2, 1, context=context))
     assert read_answers(raft)[0] == [ReadState(1, 1)]
 
 
@@ -426,11 +426,11 @@ def test_read_needs_a_commit_in_the_leaders_own_term() -> None:
     """§8: A leader must have the latest information on which entries are committed; the no-op of its term gives it."""
     raft = make_leader(log=[1], hard_state=HardState(term=1, commit=1))
     raft.read_index(1)
-    assert not raft.has_ready() or of_kind(raft.ready().messages, MessageKind.HEARTBEAT) == []
+    assert not raft.has_ready() or of_kind(raft.ready().messages, MessageKind.CONFIRM) == []
     raft.step(accept(2, 2, 2))
     ready = raft.ready()
-    context = of_kind(ready.messages, MessageKind.HEARTBEAT)[0].context
-    raft.step(message(MessageKind.HEARTBEAT_RESPONSE, 3, 2, context=context))
+    context = of_kind(ready.messages, MessageKind.CONFIRM)[0].context
+    raft.step(message(MessageKind.CONFIRM_RESPONSE, 3, 2, context=context))
     assert read_answers(raft)[0] == [ReadState(1, 2)]
 
 

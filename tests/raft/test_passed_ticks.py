@@ -5,9 +5,10 @@ from __future__ import annotations
 import random
 
 import pytest
-from raft.paper import append, carry_out, elect, message
+from raft.driven import Raft
+from raft.paper import append, carry_out, elect, message, of_kind
 
-from marble.raft.core import MemoryStorage, Raft, RaftConfig
+from marble.raft.core import MemoryStorage, RaftConfig
 from marble.raft.membership import members_of
 from marble.raft.messages import MessageKind
 from marble.types import Role
@@ -47,7 +48,11 @@ def test_passed_ticks_change_nothing(seed: int) -> None:
                 each.step(append(2, max(1, each.term), 0, 0))
             else:
                 each.read_index(7)
-        assert carry_out(raft) == carry_out(twin)
+        sent = carry_out(raft)
+        assert sent == carry_out(twin)
+        for request in of_kind(sent, MessageKind.READ_INDEX):
+            for each in (raft, twin):
+                each.step(message(MessageKind.READ_INDEX_RESPONSE, 2, each.term, reject=True, context=request.context))
         assert (raft.role, raft.term, raft.quiesced) == (twin.role, twin.term, twin.quiesced)
     assert passed > 50
 

@@ -6,35 +6,36 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from marble.raft.progress import Inflights, Progress, ProgressState
+from marble._core.replication import Progress
 
 
-def make(match: int = 0, following: int = 1, state: ProgressState = ProgressState.PROBE) -> Progress:
-    progress = Progress(following, Inflights(3, 100))
-    progress.match_index = match
-    progress.state = state
+def make(match: int = 0, following: int = 1, state: str = "probe") -> Progress:
+    progress = Progress(2, following, 3, 100)
+    if state == "replicate":
+        progress.become_replicate()
+    progress.match_index, progress.next_index = match, following
     return progress
 
 
 def test_inflights_are_freed_up_to_an_index() -> None:
-    window = Inflights(3, 100)
-    for last, size in ((5, 10), (7, 20), (9, 30)):
-        window.add(last, size)
-    assert window.full
-    window.free(6)
-    assert (window.count, window.bytes, window.full) == (2, 50, False)
-    window.free(9)
-    assert (window.count, window.bytes) == (0, 0)
+    progress = make(4, 5, "replicate")
+    for count, size in ((1, 10), (2, 20), (2, 30)):
+        progress.sent_entries(count, size)
+    assert progress.is_full()
+    progress.free_inflight(6)
+    assert (progress.inflight_messages, progress.inflight_bytes, progress.is_full()) == (2, 50, False)
+    progress.free_inflight(9)
+    assert (progress.inflight_messages, progress.inflight_bytes) == (0, 0)
 
 
 def test_inflights_are_full_by_bytes() -> None:
-    window = Inflights(10, 100)
-    window.add(1, 99)
-    assert not window.full
-    window.add(2, 1)
-    assert window.full
-    window.clear()
-    assert (window.count, window.bytes, window.full) == (0, 0, False)
+    progress = make(state="replicate")
+    progress.sent_entries(1, 99)
+    assert not progress.is_full()
+    progress.sent_entries(1, 1)
+    assert progress.is_full()
+    progress.become_probe()
+    assert (progress.inflight_messages, progress.inflight_bytes, progress.is_full()) == (0, 0, False)
 
 
 @pytest.mark.parametrize(
@@ -51,21 +52,19 @@ def test_update(index: int, match: int, following: int, news: bool) -> None:
     ("state", "match", "following", "rejected", "hint", "genuine", "after"),
     [
         # Streaming: a refusal at or below the match is old; else go back to the match.
-        (ProgressState.REPLICATE, 5, 10, 5, 5, False, 10),
-        (ProgressState.REPLICATE, 5, 10, 4, 4, False, 10),
-        (ProgressState.REPLICATE, 5, 10, 9, 9, True, 6),
+        ("replicate", 5, 10, 5, 5, False, 10),
+        ("replicate", 5, 10, 4, 4, False, 10),
+        ("replicate", 5, 10, 9, 9, True, 6),
         # Probing: a refusal of anything but the last probe is old.
-        (ProgressState.PROBE, 0, 10, 8, 8, False, 10),
-        (ProgressState.PROBE, 0, 10, 9, 9, True, 9),
-        (ProgressState.PROBE, 0, 10, 9, 2, True, 3),
-        (ProgressState.PROBE, 0, 2, 1, 0, True, 1),
+        ("probe", 0, 10, 8, 8, False, 10),
+        ("probe", 0, 10, 9, 9, True, 9),
+        ("probe", 0, 10, 9, 2, True, 3),
+        ("probe", 0, 2, 1, 0, True, 1),
         # Never at or below the match, whatever the hint says.
-        (ProgressState.PROBE, 4, 10, 9, 0, True, 5),
+        ("probe", 4, 10, 9, 0, True, 5),
     ],
 )
-def test_decrease(
-    state: ProgressState, match: int, following: int, rejected: int, hint: int, genuine: bool, after: int
-) -> None:
+def test_decrease(state: str, match: int, following: int, rejected: int, hint: int, genuine: bool, after: int) -> None:
     progress = make(match, following, state)
     assert progress.maybe_decrease(rejected, hint) is genuine
     assert progress.next_index == after
@@ -83,13 +82,13 @@ def test_probe_pauses_after_entries_and_replicate_when_full() -> None:
     progress.sent_entries(4, 99)
     assert (progress.next_index, progress.paused) == (5, False)
     progress.sent_entries(1, 1)
-    assert (progress.next_index, progress.paused, progress.inflights.count) == (6, True, 2)
+    assert (progress.next_index, progress.paused, progress.inflight_messages) == (6, True, 2)
     progress.become_probe()
-    assert (progress.next_index, progress.paused, progress.inflights.count) == (1, False, 0)
+    assert (progress.next_index, progress.paused, progress.inflight_messages) == (1, False, 0)
 
 
 def test_commit_is_worth_a_message_only_if_it_tells_something() -> None:
-    progress = make(3, 6, ProgressState.REPLICATE)
+    progress = make(3, 6, "replicate")
     progress.sent_commit = 2
     assert progress.can_bump_commit(3)
     assert not progress.can_bump_commit(2)
@@ -114,7 +113,7 @@ def test_match_stays_below_next_and_never_falls(steps: list[tuple[str, int, int]
             progress.sent_entries(a % 4, b)
         elif name == "update":
             progress.maybe_update(a)
-            progress.inflights.free(a)
+            progress.free_inflight(a)
         elif name == "decrease":
             progress.maybe_decrease(a, b)
         elif name == "probe":
@@ -123,4 +122,4 @@ def test_match_stays_below_next_and_never_falls(steps: list[tuple[str, int, int]
             progress.become_replicate()
         assert match <= progress.match_index < progress.next_index
         assert progress.sent_commit < progress.next_index
-        assert progress.inflights.bytes >= 0
+        assert progress.inflight_bytes >= 0

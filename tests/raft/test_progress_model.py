@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from reference.progress import Progress as Twin
 
-from marble.raft.progress import Inflights, Progress, ProgressState
+from marble._core.replication import Progress
 
 near = st.integers(-3, 6)
 
@@ -22,7 +22,7 @@ class ProgressModel(RuleBasedStateMachine):
 
     @initialize(window=st.integers(1, 4), window_bytes=st.sampled_from((1, 10, 20, 30)), following=st.integers(1, 6))
     def start(self, window: int, window_bytes: int, following: int) -> None:
-        self.real = Progress(following, Inflights(window, window_bytes))
+        self.real = Progress(2, following, window, window_bytes)
         self.twin = Twin(window, window_bytes, following)
 
     @precondition(lambda self: not self.twin.looks()["blocked"])
@@ -54,7 +54,7 @@ class ProgressModel(RuleBasedStateMachine):
         """What was known already, or more, or more than was ever sent: a peer may know it from another leader."""
         index = max(0, self.twin.match_index + offset)
         assert self.real.maybe_update(index) == self.twin.maybe_update(index)
-        self.real.inflights.free(index)
+        self.real.free_inflight(index)
         self.twin.free(index)
 
     @rule(offset=near, hint=st.integers(0, 20))
@@ -97,8 +97,9 @@ class ProgressModel(RuleBasedStateMachine):
             return
         real = self.real
         looks: dict[str, Any] = {name: getattr(real, name) for name in self.twin.looks() if hasattr(real, name)}
-        looks |= {"state": real.state.value}
-        looks |= {name: getattr(real.inflights, name) for name in ("count", "bytes", "full")}
+        looks |= {"state": real.state}
+        looks |= {"count": real.inflight_messages, "bytes": real.inflight_bytes}
+        looks |= {"full": real.is_full(), "blocked": real.is_blocked()}
         assert looks == self.twin.looks()
 
     @invariant()
@@ -108,11 +109,11 @@ class ProgressModel(RuleBasedStateMachine):
         real = self.real
         assert 0 <= real.match_index < real.next_index
         assert real.sent_commit < real.next_index
-        assert (real.pending_snapshot != 0) == (real.state is ProgressState.SNAPSHOT)
-        assert real.inflights.count <= self.twin.window
-        if real.state is not ProgressState.REPLICATE:
-            assert real.inflights.count == 0
-        for text in (real.state.value, f"match={real.match_index}", f"next={real.next_index}"):
+        assert (real.pending_snapshot != 0) == (real.state == "snapshot")
+        assert real.inflight_messages <= self.twin.window
+        if real.state != "replicate":
+            assert real.inflight_messages == 0
+        for text in (real.state, f"match={real.match_index}", f"next={real.next_index}"):
             assert text in repr(real)
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from raft.driven import Raft
 from raft.paper import accept, carry_out, commit_noop, make, make_leader, message, of_kind
 
-from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
 from marble.types import Change, ChangeKind, Role
 
@@ -69,14 +69,13 @@ def test_leader_that_wakes_gives_its_peers_time() -> None:
         lambda raft: raft.propose([1]),
         lambda raft: raft.propose_membership([add(4)]),
         lambda raft: raft.transfer_leadership(2),
-        lambda raft: raft.read_index(1),
+        lambda raft: (raft.read_index(1), raft.retry_reads()),
         lambda raft: raft.step(message(MessageKind.HEARTBEAT_RESPONSE, 3, 1)),
         lambda raft: raft.step(message(MessageKind.REQUEST_PRE_VOTE, 3, 2)),
-        lambda raft: raft.step(message(MessageKind.READ_INDEX, 3, 1, context=5)),
         lambda raft: raft.wake(),
     ],
 )
-def test_anything_wakes_a_leader(wake: Callable[[Raft], object]) -> None:
+def test_anything_but_a_prompt_read_wakes_a_leader(wake: Callable[[Raft], object]) -> None:
     raft = make_asleep()
     wake(raft)
     assert not raft.quiesced
@@ -121,7 +120,7 @@ def test_a_group_that_did_not_run_here_keeps_nobody_waiting_for_a_lease() -> Non
         lambda raft: raft.propose([1]),
         lambda raft: raft.propose_membership([learn(4)]),
         lambda raft: raft.transfer_leadership(2),
-        lambda raft: raft.read_index(1),
+        lambda raft: (raft.wake(), raft.read_index(1)),
     ],
 )
 def test_busy_leader_does_not_sleep(busy: Callable[[Raft], object]) -> None:

@@ -7,10 +7,10 @@ core takes etcd's way instead, the test says so; ``docs/design/raft.md`` says wh
 from __future__ import annotations
 
 import pytest
+from raft.driven import Raft
 from raft.paper import accept, append, carry_out, commit_noop, elect, make, make_leader, message, of_kind
 
 from marble.errors import NotLeaderError, UnavailableError
-from marble.raft.core import Raft
 from marble.raft.messages import MessageKind, ReadState
 from marble.types import Change, ChangeKind, HardState, Members, Role, SnapshotMeta
 
@@ -196,9 +196,9 @@ def test_log_is_discarded_for_a_snapshot_that_does_not_match(index: int, term: i
     assert ready.snapshot == SnapshotMeta(index, term, members)
     assert (ready.must_sync, ready.append, ready.messages) == (True, None, ())
     # What it acknowledges is durable only with this Ready.
-    assert [(m.kind, m.log_index) for m in ready.messages_after_persist] == [
-        (MessageKind.APPEND_ENTRIES_RESPONSE, index)
-    ]
+    assert ready.messages_after_persist == ()
+    raft.persisted(ready.number)
+    assert [(m.kind, m.log_index) for m in raft.ready().messages] == [(MessageKind.APPEND_ENTRIES_RESPONSE, index)]
 
 
 def test_committed_entries_are_never_discarded_for_a_snapshot() -> None:
@@ -370,8 +370,12 @@ def test_lease_is_void_for_the_rest_of_the_term_when_it_was_handed_over() -> Non
     raft.transfer_leadership(1)
     assert raft.transferee == 0
     raft.read_index(1, now_us=50_001, lease=True)
-    assert answers(raft) == []
+    ready = raft.ready()
+    assert ready.reads == ()
     raft.step(message(MessageKind.HEARTBEAT_RESPONSE, 2, 1, context=beat(raft, 52_000)))
+    raft.step(
+        message(MessageKind.CONFIRM_RESPONSE, 2, 1, context=of_kind(ready.messages, MessageKind.CONFIRM)[0].context)
+    )
     assert answers(raft) == [ReadState(1, 1)]
     raft.read_index(2, now_us=52_001, lease=True)
     assert answers(raft) == []

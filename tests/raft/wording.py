@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from marble.raft.messages import TRANSFER_CAMPAIGN, Message, MessageKind, Span
+from raft.driven import Span
+
+from marble.raft.messages import TRANSFER_CAMPAIGN, Message, MessageKind
 from marble.types import Change, ChangeKind, Members
 
 _VOTE_REQUESTS = (MessageKind.REQUEST_VOTE, MessageKind.REQUEST_PRE_VOTE)

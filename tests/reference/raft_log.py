@@ -118,6 +118,7 @@ class RaftLog:
             write = self.writes.pop(0)
             if write.snapshot is not None:
                 self.disk_start = write.snapshot.index
+                self.kept = max(self.kept, write.snapshot.index)
                 self.disk = {}
             self.disk = {index: entry for index, entry in self.disk.items() if index < write.first}
             self.disk |= dict(enumerate(write.entries, write.first))

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from concurrent.futures import Future
 from random import Random
 
 import pytest
+from node.ring import Owner, offer, reply, write
 
-from marble._core.raft import EntrySpan, Proposal, TermIndex, build_entries
+from marble._core.node import Replicators
+from marble._core.raft import Proposal, build_entries, entry_span
+from marble._core.replication import EntrySpan, TermIndex
+from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.lsm import payload
@@ -15,41 +19,13 @@ from marble.lsm.machine import TableMachine
 from marble.raft.config import RaftConfig
 from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
-from marble.raft.progress import ProgressState
 from marble.replica.driver import Driver
+from marble.replica.futures import Committed
+from marble.replica.groups import Groups, run_turn
 from marble.replica.recovery import DurableState
 from marble.testing.disk import DiskCrash, SimulatedFiles
 from marble.transport.wire.codec import Envelope
 from marble.types import EntryKind, HardState, Members, Role
-
-
-def turn(drivers: Iterable[Driver], log: Log) -> None:
-    """Run the groups of one node inline until none has anything left to do. One sync serves all of them.
-
-    Raises whatever the log or the machine raised: the node must then stop.
-    """
-    drivers = list(drivers)
-    busy = True
-    while busy:
-        begun = [(driver, driver.begin()) for driver in drivers if driver.has_ready()]
-        purged = [driver for driver in drivers if driver.take_purged()]
-        if purged or any(number for _, number in begun):
-            log.sync()
-        if purged:
-            log.purge()
-        for driver, number in begun:
-            if number:
-                driver.persisted(number)
-        busy = bool(begun)
-        for driver in drivers:
-            while (job := driver.take_apply()) is not None:
-                job.run()
-                driver.finish_apply(job)
-                busy = True
-            while (file_job := driver.take_snapshot()) is not None:
-                file_job.run()
-                driver.finish_snapshot(file_job)
-                busy = True
 
 
 class Bench:
@@ -61,8 +37,11 @@ class Bench:
         self.queues_full = False
         self.log = Log.open(self.files, LogOptions())
         config = RaftConfig(1, 10, 2, random=Random(1), pre_vote=False)
-        raft = Raft(config, DurableState(HardState(), Members((1, 2, 3)), TermIndex()))
-        self.driver = Driver(0, raft, self.log, TableMachine(), self.send)
+        replicator = Replicators(1, self.log.appender, Owner(self.log), has_clock=False).get(0)
+        raft = Raft(config, DurableState(HardState(), Members((1, 2, 3)), TermIndex()), replicator)
+        self.groups = Groups(1, self.send, 2, 10, 1)
+        self.driver = Driver(0, raft, self.log, TableMachine(), self.groups.post)
+        self.groups.add(self.driver)
 
     def send(self, to: int, envelopes: list[Envelope]) -> bool:
         self.sent.extend(envelope.message for envelope in envelopes)
@@ -70,7 +49,9 @@ class Bench:
 
     def turn(self) -> list[Message]:
         self.sent.clear()
-        turn([self.driver], self.log)
+        self.groups.use(0)
+        run_turn(self.groups, self.log)
+        reply(self.driver)
         return list(self.sent)
 
     def take(self, kind: MessageKind, term: int, **fields: object) -> None:
@@ -87,7 +68,7 @@ def test_a_proposal_in_the_turn_of_the_election_stands_after_the_noop() -> None:
     bench.turn()
     bench.take(MessageKind.REQUEST_VOTE_RESPONSE, 1)
     assert bench.driver.raft.role is Role.LEADER
-    assert bench.driver.propose([command(b"a"), command(b"b")]).index == 2
+    offer(bench.driver, command(b"a"), command(b"b"))
     bench.turn()
     rows = bench.log.read(0, 1, 4)
     assert rows["kind"].to_pylist() == [EntryKind.NOOP, EntryKind.COMMAND, EntryKind.COMMAND]
@@ -148,33 +129,69 @@ def test_a_leader_probes_a_peer_whose_queue_took_nothing() -> None:
     bench.take(MessageKind.APPEND_ENTRIES_RESPONSE, 1, log_index=1)
     bench.turn()
     peer = bench.driver.raft.progress[2]
-    assert peer.state is ProgressState.REPLICATE
+    assert peer.state == "replicate"
     bench.queues_full = True
-    bench.driver.propose([command(b"a")])
+    offer(bench.driver, command(b"a"))
     bench.turn()
     # What was under way may be lost: no more is sent into the void, and the next answer says where to go on.
-    assert peer.state is ProgressState.PROBE
+    assert peer.state == "probe"
     assert peer.next_index == 2
 
 
-@pytest.mark.parametrize("lost", [False, True])
-def test_what_was_held_back_for_a_peer_goes_only_while_it_is_in_step(lost: bool) -> None:
-    """A commit index waits for the next entries. Who is asked anew what it has may lack the entries before it, and would refuse it, and
-    all that was sent since would be sent again.
-    """
+def leader_with(count: int) -> tuple[Bench, list[Future[Committed]]]:
+    """It leads term 1, and has `count` uncommitted writes from index 2 on."""
     bench = Bench()
     bench.driver.raft.campaign()
     bench.turn()
     bench.take(MessageKind.REQUEST_VOTE_RESPONSE, 1)
+    futures = offer(bench.driver, *(command(b"a") for _ in range(count)))
     bench.turn()
-    bench.take(MessageKind.APPEND_ENTRIES_RESPONSE, 1, log_index=1)
-    bench.driver.propose([command(b"a"), command(b"b")])
+    return bench, futures
+
+
+def test_a_committed_entry_of_a_later_term_fails_all_writes_from_its_index_on() -> None:
+    bench, (kept, replaced, later) = leader_with(3)
+    batch = build_entries(0, 3, 2, [command(b"x")])
+    message = Message(MessageKind.APPEND_ENTRIES, 2, 1, 2, log_index=2, log_term=1, entries=entry_span(batch), commit=2)
+    bench.driver.receive(Envelope(0, message, batch))
     bench.turn()
-    bench.take(MessageKind.APPEND_ENTRIES_RESPONSE, 1, log_index=2)
-    assert not [message for message in bench.turn() if message.to == 2]
-    if lost:
-        bench.driver.raft.report_unreachable(2)
-    bench.sent.clear()
-    bench.driver.tick()
-    told = [(message.log_index, message.commit) for message in bench.sent if message.to == 2]
-    assert told == ([] if lost else [(3, 2)])
+    assert kept.result(0).index == 2
+    assert not any(each.done() for each in (replaced, later)), "a third leader may still commit them"
+    bench.take(MessageKind.HEARTBEAT, 2, commit=3)
+    bench.turn()
+    assert all(type(future.exception(0)) is UnavailableError for future in (replaced, later))
+
+
+def test_a_write_that_a_snapshot_covers_has_an_unknown_outcome() -> None:
+    bench, (covered, later) = leader_with(2)
+    bench.driver.replicator.complete(3, ())
+    bench.turn()
+    assert isinstance(covered.exception(0), OutcomeUnknownError)
+    assert not later.done()
+
+
+@pytest.mark.parametrize(("now", "done"), [(10.9, False), (11.0, True)])
+def test_a_write_that_is_not_decided_in_time_has_an_unknown_outcome(now: float, done: bool) -> None:
+    bench, (future,) = leader_with(1)
+    for tick in (1.0, now):
+        bench.driver.replicator.expire(tick, 10.0)
+    bench.turn()
+    assert future.done() is done
+    assert not done or isinstance(future.exception(0), OutcomeUnknownError)
+
+
+def test_a_write_that_is_pending_at_a_stop_has_an_unknown_outcome() -> None:
+    bench, (future,) = leader_with(1)
+    bench.driver.replicator.stop(UnavailableError("the node has stopped"))
+    reply(bench.driver)
+    assert isinstance(future.exception(0), OutcomeUnknownError)
+
+
+def test_a_refused_write_does_not_affect_its_neighbours() -> None:
+    bench, _ = leader_with(1)
+    before, wrong, after = offer(bench.driver, command(b"a"), write(1), command(b"b"))
+    bench.turn()
+    bench.take(MessageKind.APPEND_ENTRIES_RESPONSE, 1, log_index=5)
+    bench.turn()
+    assert (before.result(0).index, after.result(0).index) == (3, 5)
+    assert isinstance(wrong.exception(0), UsageError)

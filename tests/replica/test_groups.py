@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from node.ring import ELECTION_TICKS, Ring, expected, write
+from node.ring import ELECTION_TICKS, Ring, expected, offer, write
 
 from marble.errors import UsageError
 from marble.raft.messages import Message, MessageKind
-from marble.replica.driver import Driver
 from marble.replica.groups import Write
 from marble.transport.wire.codec import Envelope
 from marble.types import NO_NODE, Role
@@ -68,7 +67,7 @@ def test_one_sync_serves_all_groups() -> None:
 
     ring[1].log.sync = counted
     for group in GROUPS:
-        ring[1].groups.use(group).propose([write(1)])
+        offer(ring[1].groups.use(group), write(1))
     begun, writes = ring[1].groups.begin()
     assert begun
     assert len(writes) == len(GROUPS)
@@ -83,7 +82,7 @@ def test_a_group_may_end_before_a_sync_that_it_does_not_wait_for() -> None:
     for group in GROUPS:
         ring.create(group=group)
     groups = ring[1].groups
-    groups.use(3).propose([write(1)])
+    offer(groups.use(3), write(1))
     _, [first] = groups.begin()
     ring[1].log.sync()
     groups.persisted([first])
@@ -190,7 +189,7 @@ def test_who_could_not_be_sent_to_is_probed() -> None:
     for group in GROUPS:
         ring.create(group=group)
     ring[1].groups.report_unreachable(2)
-    states = {ring[1].groups.use(group).raft.progress[2].state.value for group in GROUPS}
+    states = {ring[1].groups.use(group).raft.progress[2].state for group in GROUPS}
     assert states == {"probe"}
 
 
@@ -208,23 +207,3 @@ def test_the_lead_is_not_kept_ready_for_who_is_not_reached(known: str, monkeypat
         groups.report_unreachable(2)
     assert [groups.use(group).raft.transferee for group in (3, 7)] == [NO_NODE, 3]
     assert not groups.use(3).raft.progress[2].recent_active
-
-
-def test_one_group_at_a_time_is_held(monkeypatch: pytest.MonkeyPatch) -> None:
-    ring = Ring(groups=GROUPS)
-    for group in GROUPS:
-        ring.create(group=group)
-    held: dict[int, set[int]] = {node: set() for node in ring.peers}
-    counts: set[int] = set()
-
-    def enter(driver: Driver) -> None:
-        held[driver.raft.id].add(driver.group)
-        counts.add(len(held[driver.raft.id]))
-
-    for group in GROUPS:
-        ring[1].groups.use(group).propose([write(1)])
-    monkeypatch.setattr(Driver, "enter", enter)
-    monkeypatch.setattr(Driver, "settle", lambda driver: held[driver.raft.id].discard(driver.group))
-    ring.tick(ELECTION_TICKS)
-    assert all(peer.rows(group) for peer in ring.peers.values() for group in GROUPS)
-    assert counts == {1}

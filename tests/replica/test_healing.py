@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pyarrow as pa
 import pytest
-from node.ring import SCHEMA, Ring, expected, write
+from node.ring import SCHEMA, Ring, expected, offer, write
 
 from marble._core.raft import Proposal, build_entries
 from marble._core.rows import KeyCodec
@@ -85,7 +85,7 @@ def test_they_flush_alike_however_entries_come_together() -> None:
     ring.create()
     for start in range(0, 90, 13):
         for key in range(start, start + 13):
-            ring[1].driver.propose([write(key)])
+            offer(ring[1].driver, write(key))
         ring[1].turn()
         ring.settle()
     ring.tick(3)
@@ -141,7 +141,8 @@ def test_entries_that_were_half_applied_come_again_whole(retention: int, monkeyp
     damage_all(ring, 2)
     keys = payload.encode_rows(pa.record_batch({"k": [3]}, pa.schema([SCHEMA.field("k")])))
     proposals = [write(50), write(51), Proposal(EntryKind.DELETE, 1, keys), write(52), write(53)]
-    first = ring[1].groups.use(0).propose(proposals).index
+    first = ring[1].raft.last_index + 1
+    offer(ring[1].driver, *proposals)
     ring[1].turn()
     ring.tick(3)
     driver, machine = ring[2].driver, ring[2].machines[0]

@@ -11,7 +11,6 @@ from node.ring import POLICY, Ring, expected, write
 from marble.errors import CorruptionError
 from marble.model.machine import FileRef, HealingMachine, StoredMachine
 from marble.raft.messages import Message, MessageKind
-from marble.raft.progress import ProgressState
 from marble.transport.wire.codec import Envelope
 
 
@@ -58,7 +57,7 @@ def test_a_follower_fetches_the_files_that_it_lacks_and_no_others() -> None:
     assert sent.keys() == refs.keys() - had
     for key in sent:
         assert sent[key] == -(-refs[key].nbytes // POLICY.piece_bytes_max)
-    assert ring[1].raft.progress[3].state is ProgressState.REPLICATE
+    assert ring[1].raft.progress[3].state == "replicate"
     # And it goes on from these files after a restart.
     ring.crash(3)
     ring.restart(3)

@@ -214,16 +214,6 @@ class Cluster:
 
         return int(eventually(agreed, "a leader known to all"))
 
-    def answered(self) -> int:
-        """Up to where the leader has answered without Python."""
-        replicator = self.servers[self.leader()]._started("a test").node.replicator()
-        assert replicator is not None
-        return replicator.answered
-
-    def await_fast_path(self, write: Callable[[], int]) -> None:
-        """`write` until it is answered without Python: streams may not be open yet, nor those to the last leader have ended."""
-        eventually(lambda: write() == self.answered(), "a write that takes the quick way", 60)
-
     def follower(self) -> int:
         leader = self.leader()
         return next(node for node in sorted(self.servers) if node != leader)

@@ -24,7 +24,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, refused, rows
 
 import marble
 from marble._core.client import CallTable
-from marble._core.net import REFUSED
+from marble._core.node import REFUSED
 from marble.client.call_streams import CallStreams
 from marble.client.client import RemoteBackend
 from marble.client.small_reads import _Place
@@ -510,7 +510,7 @@ cluster = Cluster(pathlib.Path(sys.argv[1]))
 kept = [*cluster.servers.values()]
 with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db:
     table = db.create_table("t", SCHEMA, ["id"])
-    cluster.await_fast_path(lambda: table.write(rows(0, 1)))
+    table.write(rows(0, 1))
 cluster.stop()
 """
 

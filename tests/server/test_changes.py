@@ -114,12 +114,12 @@ def test_who_has_not_met_the_leader_follows_it_all_the_same(shared: Cluster, tab
 def test_a_lone_change_comes_from_a_follower_without_a_heartbeat(
     shared: Cluster, db: Database, table: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def hear(state: State, message: Message, step: Callable[[State, Message], None] = follower.step) -> None:
+    def hear(state: State, message: Message, rows: object, step: Callable[..., None] = follower.step) -> None:
         """As if heartbeats said nothing of what is committed."""
-        step(state, replace(message, commit=0) if message.kind is MessageKind.HEARTBEAT else message)
+        step(state, replace(message, commit=0) if message.kind is MessageKind.HEARTBEAT else message, rows)
 
     orders = db.table(table)
-    shared.await_fast_path(lambda: orders.write(rows(0, 1)))
+    orders.write(rows(0, 1))
     ticket = flight.Ticket(json.dumps({"changes": [table], "since": orders.write(rows(0, 1))}).encode())
     changes = shared.client(shared.follower()).do_get(ticket, options())
     changes.read_chunk()  # where it begins

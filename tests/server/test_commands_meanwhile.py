@@ -17,6 +17,7 @@ import pytest
 from server.cluster import WAIT_S, Cluster
 
 import marble
+from marble.backup.checkpoint import Checkpoints
 from marble.backup.operations import _Cluster, backup
 from marble.backup.repository import Repository, _Taken
 from marble.commands import load
@@ -24,7 +25,6 @@ from marble.commands.cli import main
 from marble.commands.member_commands import _all_places
 from marble.commands.table_restore import _Target, restore_table
 from marble.errors import MarbleError, UnavailableError, UsageError
-from marble.node.node import Node
 from marble.replica.identity import CLUSTER_FORMAT, IDENTITY_FILE, unseal
 
 COUNT = 100
@@ -163,7 +163,7 @@ def test_the_first_partitions_are_in_a_backup_that_knows_them(
 def test_one_node_gives_no_whole_backup_of_partitions_that_are_made_meanwhile(
     db: marble.Database, url: str, tmp_path: Path
 ) -> None:
-    with before(Node, "catch_up_all", lambda: make(db, "spread")):
+    with before(Checkpoints, "make", lambda: make(db, "spread")):
         backup(url, tmp_path / "backup")
     identity = (tmp_path / "backup" / IDENTITY_FILE).read_bytes()
     assert unseal(identity, "identity file", IDENTITY_FILE)["format"] == CLUSTER_FORMAT

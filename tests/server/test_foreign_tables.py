@@ -22,7 +22,7 @@ from server.test_security import follower_of
 from transport import pki
 
 import marble
-from marble._core.net import REFUSED
+from marble._core.node import REFUSED
 from marble._core.rows import KeyCodec
 from marble.client.leader_client import act, open_session
 from marble.config import RaftClusterConfig, SecurityConfig

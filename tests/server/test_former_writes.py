@@ -1,4 +1,4 @@
-"""A leader brings small changes in former columns into the present ones: they do what they would have done, and cost what others do."""
+"""Changes by a `Table` of a previous schema version."""
 
 from __future__ import annotations
 
@@ -6,22 +6,17 @@ import datetime
 import decimal
 import os
 import random
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any
 
 import pyarrow as pa
 import pytest
-from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, rows
 from server.test_calls import connect
 
 import marble
-from marble._core.plain import CARRIED_BYTES_MAX
-from marble._core.raft import entry_heads, payload_at
 from marble.database import Database, Table
 from marble.errors import ConditionError, UsageError
-from marble.lsm import payload
-from marble.lsm.machine import TableMachine
 
 SEED = int(os.environ.get("MARBLE_TEST_SEED", "1"))
 WIDER = {
@@ -36,37 +31,11 @@ NESTED = pa.list_(pa.int8())
 FIRST = pa.schema([("a", pa.int8()), ("id", pa.int64()), ("b", pa.int8()), ("c", pa.string())])
 
 
-@pytest.fixture
-def as_they_came(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The ids of former definitions in what any replica applies from now on."""
-    found: list[int] = []
-    apply = TableMachine.apply
-
-    def note(machine: TableMachine, entries: pa.RecordBatch) -> Any:
-        for row, (_, kind, _, _, _, table) in enumerate(entry_heads(entries)):
-            tables = [table] if kind in payload.OPERATION_KINDS else []
-            if kind in payload.TOGETHER:
-                tables = [each.table for each in payload.decode_together(kind, payload_at(entries, row))[1]]
-            found.extend(each for each in tables if each in machine.catalog.by_former_id)
-        return apply(machine, entries)
-
-    monkeypatch.setattr(TableMachine, "apply", note)
-    return found
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     made = Cluster(tmp_path_factory.mktemp("cluster"), **PATIENT)
     yield made
     made.stop()
-
-
-def is_carried(change: Callable[[], object], table: Table, as_they_came: list[int]) -> bool:
-    table.count_rows()
-    as_they_came.clear()
-    change()
-    table.count_rows()  # Its leaders have applied it then.
-    return not as_they_came
 
 
 def swap(db: Database, table: Table) -> None:
@@ -77,7 +46,7 @@ def swap(db: Database, table: Table) -> None:
 
 
 @pytest.mark.parametrize("partitions", [None, 2])
-def test_they_stand_in_the_log_as_others_do(cluster: Cluster, as_they_came: list[int], partitions: int | None) -> None:
+def test_they_take_effect_in_the_present_columns(cluster: Cluster, partitions: int | None) -> None:
     with connect(cluster) as db:
         former = db.create_table(f"log{partitions}", SCHEMA, ["id"], partitions=partitions)
         former.write(rows(0, 3))
@@ -87,30 +56,11 @@ def test_they_stand_in_the_log_as_others_do(cluster: Cluster, as_they_came: list
         changes += [lambda: former.delete(0), *([] if partitions else [lambda: swap(db, former)])]
         with present.changes() as followed:
             for change in changes:
-                eventually(lambda: is_carried(change, present, as_they_came), "a change in present columns")  # noqa: B023
+                change()
             first = next(row for batch in followed for row in batch.to_pylist() if row["_marble_operation"] == "write")
         wanted = [{"id": key, "title": f"x{key}", "more": "usual"} for key in (1, 2, 5, 6, 7, 8)]
         assert {name: first[name] for name in present.schema.names} in wanted
         assert present.scan().to_table().to_pylist() == wanted
-
-
-def test_so_do_those_of_the_process_that_has_the_data(tmp_path: Path, as_they_came: list[int]) -> None:
-    with marble.open(tmp_path) as db:
-        former = db.create_table("t", SCHEMA, ["id"])
-        db.table("t").alter(add={"more": pa.int8()}, default={"more": 7})
-        for change in (lambda: former.write(rows(0, 2)), lambda: former.delete(0)):
-            eventually(lambda: is_carried(change, former, as_they_came), "a change in present columns")  # noqa: B023
-        assert former.scan().to_table().to_pylist() == [{"id": 1, "name": "x1", "more": 7}]
-
-
-def test_defaults_do_not_swell_the_log(cluster: Cluster, as_they_came: list[int]) -> None:
-    with connect(cluster) as db:
-        former = db.create_table("swelling", SCHEMA, ["id"])
-        db.table(former.name).alter(add={"more": pa.string()}, default={"more": "m" * 256})
-        most = CARRIED_BYTES_MAX // 256
-        eventually(lambda: is_carried(lambda: former.write(rows(0, most)), former, as_they_came), "present columns")
-        assert not is_carried(lambda: former.write(rows(0, most + 1)), former, as_they_came)
-        assert former.get(most) == {"id": most, "name": f"x{most}", "more": "m" * 256}
 
 
 def test_an_integer_that_is_no_float_is_refused(cluster: Cluster) -> None:

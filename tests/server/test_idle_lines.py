@@ -41,7 +41,7 @@ def line(client: fl.FlightClient, table: int, session: int) -> Iterator[Callable
 
 
 def test_late_writes_that_another_leader_has_made_are_repeats(make_cluster: Callable[..., Cluster]) -> None:
-    """They were held up on their way. Taken for new, they would be sent to who follows the table, behind later changes."""
+    """They were held up on their way. They must not overwrite later changes."""
     cluster = make_cluster(3, **PATIENT)
     first, second = cluster.leader(), cluster.follower()
     table = cluster.servers[first].database.create_table("t", SCHEMA, ["id"])
@@ -52,7 +52,7 @@ def test_late_writes_that_another_leader_has_made_are_repeats(make_cluster: Call
         stamps = [Stamp(session, 2), Stamp(session, 3)]
         acks = cluster.put(second, ["t"], [rows(2, 3), rows(3, 4)], stamps)
         cluster.servers[second].transfer_leadership(first)
-        cluster.await_fast_path(lambda: table.write(rows(3, 4, "later")))
+        table.write(rows(3, 4, "later"))
         assert [write(2, rows(2, 3)), write(3, rows(3, 4))] == [ack.index for ack in acks]
 
 
@@ -65,7 +65,7 @@ def test_a_write_takes_effect_after_its_session_had_to_make_room(
     server = cluster.servers[1]
     with connect(cluster) as db, connect(cluster) as other:
         table = db.create_table("t", SCHEMA, ["id"])
-        cluster.await_fast_path(lambda: table.write(rows(0, 1, "x" * 450)))
+        table.write(rows(0, 1, "x" * 450))
         busy = other.table("t")
         for _ in range(sessions.CONDITIONS_TOLD_MAX):
             with pytest.raises(ConditionError):
@@ -88,7 +88,7 @@ def test_an_entry_that_another_leader_has_discarded_keeps_no_session_alive(
     server, others = cluster.servers[first], [node for node in cluster.servers if node != first]
     with connect(cluster) as db:
         one, another = (db.create_table(name, SCHEMA, ["id"]).info.id for name in "tu")
-        cluster.await_fast_path(lambda: db.table("t").write(rows(0, 1)))
+        db.table("t").write(rows(0, 1))
     session, node = open_session(cluster.client(first), monotonic() + WAIT_S), server.backend.node
     writer, reader = cluster.client(first).do_exchange(fl.FlightDescriptor.for_path(*CALLS), options())
     writer.begin(pa.schema([]))
@@ -123,8 +123,7 @@ def test_an_entry_that_another_leader_has_discarded_keeps_no_session_alive(
         eventually(lambda: any(each.get_role() is Role.LEADER for each in started), "another leader")
     cluster.servers[cluster.leader()].transfer_leadership(first)
     with connect(cluster) as db:
-        cluster.await_fast_path(lambda: db.table("t").write(rows(0, 1)))
-    assert server.backend.machine.last_sequence(session) == 1
+        db.table("t").write(rows(0, 1))
     transact(3, another, 1000)  # The node looks at the session anew, and refuses this.
     answer_to(3, reader)
     move_clocks(18)

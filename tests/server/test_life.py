@@ -19,11 +19,11 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, 
 
 from marble.client.client import connect as marble_connect
 from marble.config import ENTRY_BYTES_MAX, NodeConfig, RaftClusterConfig
-from marble.config.transport import TransportConfig
 from marble.errors import NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.logstore.options import LogOptions
 from marble.model.requests import ScanRequest
 from marble.node.local import open as marble_open
+from marble.node.replication import NodeReplication
 from marble.server.server import create_arrow_flight_transport, create_raft_server, server_from_config
 from marble.transport.wire import calls
 from marble.transport.wire.acks import Ack, decode_ack
@@ -391,8 +391,9 @@ def test_a_stream_at_a_follower_outlives_the_leader(make_cluster: MakeCluster) -
 def test_a_stream_at_a_leader_that_loses_its_post_goes_on_at_the_next(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # There is one way to the others, so that it can be cut.
-    cluster = make_cluster(transport=TransportConfig(native_replication=False))
+    # Without streams the link is the only path to the peers, and can be cut.
+    monkeypatch.setattr(NodeReplication, "lead", lambda self, led: None)
+    cluster = make_cluster()
     cluster.create_table("t")
     leader = cluster.leader()
     stream = _Stream(cluster, leader)

@@ -54,7 +54,7 @@ def test_their_writes_share_the_stream_to_the_next_leader(make_cluster: Callable
             table.write({"id": 1, "name": "before"})
         former = cluster.leader()
         cluster.servers[former].transfer_leadership(former % 3 + 1)
-        cluster.await_fast_path(lambda: tables[0].write({"id": 1, "name": "after"}))
+        tables[0].write({"id": 1, "name": "after"})
         db._backend._locate(time.monotonic() + WAIT_S, True)
         with mock.patch.object(WriteStream, "_go_alone", autospec=True, side_effect=WriteStream._go_alone) as alone:
             for table in tables:
@@ -77,7 +77,7 @@ def test_floats_in_the_key_and_items_that_are_required_cost_no_thread(
 
     with marble.connect("grpc://" + ",".join(shared.config.endpoints.values())) as db:
         points = db.create_table(f"{table}_points", schema, ["at"])
-        shared.await_fast_path(lambda: points.write(row))
+        points.write(row)
         eventually(lambda: points.write(row) and not threads(), "an end of its thread")
         for rows in (wrong, pa.RecordBatch.from_pylist([row, wrong], schema)):
             with pytest.raises(UsageError, match=said):

@@ -1,21 +1,17 @@
-"""Small writes into tables that merge or stamp rows share a client's one stream, and are answered when nothing can refuse them any more."""
+"""Small writes into tables that merge or stamp rows share a client's one stream."""
 
 from __future__ import annotations
 
-import contextlib
 import threading
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pyarrow as pa
 import pytest
 from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
-from marble._core.plain import MERGED_AHEAD_ROWS_MAX
 from marble.errors import UsageError
-from marble.lsm.machine import TableMachine
-from marble.runtime.workers import Worker
 
 SCHEMA = pa.schema([("id", pa.int64()), ("sum", pa.int8()), ("count", pa.int64()), ("order", pa.list_(pa.int64()))])
 MERGE = {"sum": "sum", "count": "count", "order": "append"}
@@ -29,7 +25,7 @@ def test_a_sum_that_does_not_fit_fails_alone(shared: Cluster) -> None:
     """Those behind it are in the log before anybody knows."""
     with connect(shared) as db:
         table = db.create_table("overflowing", SCHEMA, key=["id"], merge=MERGE)
-        shared.await_fast_path(lambda: table.write({"id": 0}))
+        table.write({"id": 0})
         addends = [1, 100, 100, -1, 27, 1, -127, 5]
         written = [table.write_async({"id": 1, "sum": each, "order": [at]}) for at, each in enumerate(addends)]
         errors = {at: error for at, each in enumerate(written) if (error := each.exception(WAIT_S))}
@@ -38,7 +34,7 @@ def test_a_sum_that_does_not_fit_fails_alone(shared: Cluster) -> None:
         assert table.get(1) == {"id": 1, "sum": 5, "count": 6, "order": [0, 1, 3, 4, 6, 7]}
         indexes = [each.result() for at, each in enumerate(written) if at not in errors]
         assert indexes == sorted(set(indexes))
-        shared.await_fast_path(lambda: table.write({"id": 0}))
+        table.write({"id": 0})
 
 
 def test_columns_that_the_table_fills_may_be_left_out_and_no_others(shared: Cluster) -> None:
@@ -47,7 +43,7 @@ def test_columns_that_the_table_fills_may_be_left_out_and_no_others(shared: Clus
         table = db.create_table(
             "filled", schema, key=["id"], merge={"n": "sum"}, ttl=3600, ttl_column="at", ttl_stamped=True
         )
-        shared.await_fast_path(lambda: table.write({"id": 0, "name": "x"}))
+        table.write({"id": 0, "name": "x"})
         table.write({"id": 1, "name": "x", "n": 2})
         table.write({"id": 1, "name": "y"})
         with pytest.raises(UsageError, match="column 'name' is missing"):
@@ -65,7 +61,7 @@ def test_who_follows_is_given_the_stamps_and_the_deletes(shared: Cluster) -> Non
     schema = pa.schema([("id", pa.int64()), ("at", pa.timestamp("us"))])
     with connect(shared) as db:
         table = db.create_table("stamped", schema, key=["id"], ttl=3600, ttl_column="at", ttl_stamped=True)
-        shared.await_fast_path(lambda: table.write({"id": 0}))
+        table.write({"id": 0})
         with table.changes() as changes:
             for key in range(1, 20):
                 index = table.write({"id": key})
@@ -76,72 +72,6 @@ def test_who_follows_is_given_the_stamps_and_the_deletes(shared: Cluster) -> Non
                 assert (row["id"], row["_marble_operation"], row["_marble_index"]) == (key, "delete", index)
 
 
-@contextlib.contextmanager
-def nothing_applied() -> Iterator[None]:
-    apply, goes_on = TableMachine.apply, threading.Event()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Worker, "quick", False)  # Else the engine would wait, too.
-        patch.setattr(TableMachine, "apply", lambda *given: goes_on.wait(WAIT_S) and apply(*given))
-        try:
-            yield
-        finally:
-            goes_on.set()
-
-
-def write_one(db: marble.Database, table: marble.Table, rows: list[dict[str, int]]) -> int:
-    return table.write(rows)
-
-
-def write_twice(db: marble.Database, table: marble.Table, rows: list[dict[str, int]]) -> int:
-    with db.transaction() as t:
-        t.write(table, rows)
-        t.write(table, rows)
-    return t.index
-
-
-@pytest.mark.slow(sample=5)
-@pytest.mark.parametrize("write", [write_one, write_twice])
-@pytest.mark.parametrize("embedded", [False, True])
-@pytest.mark.parametrize(
-    ("type_", "operator", "count", "early"),
-    [
-        (pa.int64(), None, 100, True),
-        (pa.int64(), "max", 1, True),
-        (pa.float64(), "sum", MERGED_AHEAD_ROWS_MAX, True),
-        (pa.float64(), "sum", MERGED_AHEAD_ROWS_MAX + 1, False),
-        (pa.int64(), "sum", 1, False),
-    ],
-)
-def test_only_what_cannot_be_refused_is_answered_before_it_is_applied(
-    shared: Cluster,
-    type_: pa.DataType,
-    operator: str | None,
-    count: int,
-    early: bool,
-    embedded: bool,
-    write: Callable[..., int],
-) -> None:
-    schema = pa.schema([("id", pa.int64()), ("v", type_), ("at", pa.timestamp("us"))])
-    options = {"merge": operator and {"v": operator}, "ttl": 3600, "ttl_column": "at", "ttl_stamped": True}
-    with connect(shared) as client, ThreadPoolExecutor(1) as pool:
-        db = shared.servers[shared.leader()].database if embedded else client
-        table = db.create_table(f"ahead{shared.last_index()}", schema, key=["id"], **options)
-        plain = db.create_table(f"plain{shared.last_index()}", schema.remove(2), key=["id"])
-        for each in (plain, table) if early else (plain,):
-            shared.await_fast_path(lambda each=each: write(db, each, [{"id": 0, "v": 0}]))
-        write(db, table, [{"id": 0, "v": 0}])
-        before = shared.last_index()
-        with nothing_applied():
-            written = pool.submit(write, db, table, [{"id": 1, "v": 3}] * count)
-            eventually(lambda: shared.last_index() > before, "the entry")
-            wait([written], WAIT_S if early else 0.2)
-            assert written.done() == early
-        assert written.result(WAIT_S) > before
-        row = table.get(1)
-        assert row["v"] == (3 * count * (1 + (write is write_twice)) if operator == "sum" else 3)
-        assert row["at"].year >= 2025
-
-
 def test_such_tables_cost_no_thread_each(shared: Cluster) -> None:
     def threads() -> list[str]:
         return [each.name for each in threading.enumerate() if "many_merged" in each.name]
@@ -149,7 +79,7 @@ def test_such_tables_cost_no_thread_each(shared: Cluster) -> None:
     with connect(shared) as db:
         tables = [db.create_table(f"many_merged{number}", SCHEMA, key=["id"], merge=MERGE) for number in range(8)]
         for table in tables:
-            shared.await_fast_path(lambda table=table: table.write({"id": 1}))
+            table.write({"id": 1})
         eventually(lambda: all(table.write({"id": 1}) for table in tables) and not threads(), "an end of their threads")
 
 
@@ -170,7 +100,7 @@ def test_each_counts_once_and_in_order_when_the_leader_goes(make_cluster: Callab
 
     with connect(cluster) as db, ThreadPoolExecutor(1) as pool:
         table = db.create_table("t", SCHEMA, key=["id"], merge=MERGE)
-        cluster.await_fast_path(lambda: table.write({"id": 0}))
+        table.write({"id": 0})
         writing = pool.submit(write)
         try:
             eventually(lambda: len(rows()) > 1, "some writes")

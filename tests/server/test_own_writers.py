@@ -1,11 +1,10 @@
-"""Many threads of a node's process that write, and wait: they share entries, and each hears what came of his own write."""
+"""Many threads of a node's process that write and wait: each gets the outcome of its own write."""
 
 from __future__ import annotations
 
 import itertools
 import random
 import threading
-from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -85,28 +84,11 @@ def test_whatever_they_do_at_once_each_finds_what_he_did(db: marble.Database) ->
     assert {table.name: content(table) for table in (one, two, former)} == expected
 
 
-def test_writes_of_other_rows_share_an_entry_and_those_of_one_row_never(db: marble.Database) -> None:
-    table = db.create_table(next(NAMES), SCHEMA, ["id"])
-    eventually(lambda: len({*on_threads(lambda key: [table.write(rows([key], 0))])}) < THREADS, "a shared entry")
-    eventually(lambda: len({*on_threads(lambda key: [table.delete(key)])}) < THREADS, "one of deletes")
-    indexes = on_threads(lambda thread: [table.write(rows([thread + 1, 0], turn)) for turn in range(20)])
-    assert len({*indexes}) == len(indexes)
-
-
-def test_a_slice_of_a_large_batch_counts_as_its_own_rows(db: marble.Database) -> None:
-    table, large = db.create_table(next(NAMES), SCHEMA, ["id"]), rows([*range(20_000)], 1)
-    eventually(lambda: len({*on_threads(lambda key: [table.write(large.slice(key, 1))])}) < THREADS, "a shared entry")
-    assert content(table) == dict.fromkeys(range(THREADS), 1)
-
-
-@pytest.mark.parametrize(("number", "rows_max"), [(pa.float64(), 16), (pa.int64(), 1)], ids=["floats", "may_overflow"])
-def test_merges_share_an_entry_only_as_far_as_none_can_be_refused(
-    db: marble.Database, number: pa.DataType, rows_max: int
-) -> None:
+@pytest.mark.parametrize("number", [pa.float64(), pa.int64()], ids=str)
+def test_concurrent_sums_all_count(db: marble.Database, number: pa.DataType) -> None:
     table = db.create_table(next(NAMES), SCHEMA.set(1, pa.field("v", number)), ["id"], merge={"v": "sum"})
-    indexes = on_threads(lambda key: [table.write({"id": key, "v": 1}) for _ in range(40)])
+    on_threads(lambda key: [table.write({"id": key, "v": 1}) for _ in range(40)])
     assert content(table) == dict.fromkeys(range(THREADS), 40)
-    assert max(Counter(indexes).values()) <= rows_max
 
 
 @pytest.mark.slow
@@ -134,20 +116,15 @@ def test_each_sum_counts_once_while_the_lead_comes_and_goes(make_cluster: Callab
     assert all(own == sorted({*own}) for own in indexes)
 
 
-def test_all_who_share_an_entry_hear_of_it_after_the_disk_has_hung(tmp_path: Path) -> None:
+def test_all_writers_get_their_reply_after_the_disk_has_hung(tmp_path: Path) -> None:
     with marble.open(tmp_path) as db, ThreadPoolExecutor(THREADS) as threads:
-        table = db.create_table("t", SCHEMA, ["id"])
-        requests, batches = db._backend.replica, [rows([key], key) for key in range(THREADS)]
-        eventually(lambda: table._writer.write(batches[0], WAIT_S), "the short way")
-        claimed, claim = [], requests.claim
-        requests.claim = lambda index, term: claimed.append(index) or claim(index, term)
+        table, log = db.create_table("t", SCHEMA, ["id"]), db._backend.replica.driver.raft.log
+        last = log.last_index
         with db._backend.node._log.appender:
-            written = [threads.submit(table.write, batch) for batch in batches]
-            # One is at the disk.
-            eventually(lambda: len(claimed) >= THREADS - 1, "writers who ask the core")
-        assert len({each.result(WAIT_S) for each in written}) < THREADS
+            written = [threads.submit(table.write, rows([key], key)) for key in range(THREADS)]
+            eventually(lambda: log.last_index == last + THREADS, "their entries")
+        assert sorted(each.result(WAIT_S) for each in written) == [*range(last + 1, last + THREADS + 1)]
         assert content(table) == {key: key for key in range(THREADS)}
-        assert not requests._left
 
 
 def test_nobody_waits_beyond_his_time_behind_one_who_hangs_at_the_disk(tmp_path: Path) -> None:

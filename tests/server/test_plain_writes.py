@@ -1,4 +1,4 @@
-"""Writes that a leader answers before it has applied them: they are there for whoever looks afterwards, and wrong ones are found."""
+"""Small writes of clients: acknowledged ones are visible at once, and invalid ones are refused alone."""
 
 from __future__ import annotations
 
@@ -38,13 +38,11 @@ def rows(*keys: int, name: str = "x") -> pa.RecordBatch:
 def test_what_was_answered_is_seen_at_the_leader_at_once(shared: Cluster, db: Database, table: str) -> None:
     near = shared.servers[shared.leader()].database.table(table)
     far = db.table(table)
-    shared.await_fast_path(lambda: far.write(rows(0)))
     for key in range(WRITES):
-        index = far.write(rows(key))
+        far.write(rows(key))
         row = near.get(key, consistency="local")
         assert row is not None
         assert row["id"] == key
-    assert shared.answered() == index
     assert far.count_rows() == near.count_rows(consistency="local") == WRITES
 
 

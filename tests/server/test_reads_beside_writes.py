@@ -1,19 +1,17 @@
-"""A read waits until the writes are applied that it depends on, and for no others."""
+"""A read sees every acknowledged write."""
 
 from __future__ import annotations
 
 import contextlib
 import datetime
-import itertools
 import random
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow as pa
 import pytest
-from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import PATIENT, Cluster
 from server.test_calls import connect
 
 import marble
@@ -61,22 +59,6 @@ def applying_on_demand(backend: LocalBackend, patience_s: float) -> Iterator[thr
             yield asked
         finally:
             asked.set()
-
-
-def test_writes_of_other_rows_hold_no_read_up(place: Place) -> None:
-    db, backend = place
-    table, other = (db.create_table(name, SCHEMA, ["id"]) for name in ("t", "other"))
-    table.write(rows(0, 3))
-
-    def reads_at_once() -> bool:
-        with applying_on_demand(backend, 0.5) as asked:
-            table.write(rows(1, 2, "new"))
-            table.delete(2)
-            other.write(rows(0, 1000))
-            assert table.get(0) == {"id": 0, "name": "x0"}
-            return not asked.is_set()
-
-    eventually(reads_at_once, "a read beside writes that are not applied", WAIT_S)
 
 
 @pytest.mark.slow
@@ -131,26 +113,3 @@ def test_a_write_of_another_row_lets_rows_expire(place: Place) -> None:
             assert backend.machine.applied_index >= index
 
 
-def test_a_sole_voter_knows_every_index_that_it_has_told(make_cluster: Callable[..., Cluster]) -> None:
-    """It asks nobody what is committed, and the entry may be one whose own caller has no answer yet."""
-    cluster = make_cluster(1, **PATIENT)
-    backend, keys = cluster.servers[1].backend, itertools.count()
-    with connect(cluster) as db, connect(cluster) as others, ThreadPoolExecutor(1) as thread:
-        table, other = db.create_table("t", SCHEMA, ["id"]), others.create_table("other", SCHEMA, ["id"])
-
-        def scanned() -> int:
-            scan = table.scan(limit=1)
-            scan.to_table()
-            return scan.index
-
-        def is_told_early() -> bool:
-            with applying_on_demand(backend, WAIT_S) as asked:
-                last = backend.machine.applied_index
-                thread.submit(other.write, {"id": next(keys), "name": ""}, if_absent=True)
-                with contextlib.suppress(AssertionError):
-                    eventually(lambda: scanned() > last, "a later index", 5)
-                index, is_early = scanned(), not asked.is_set()
-                table.changes(index).close()
-            return is_early and index > last
-
-        eventually(is_told_early, "an index that is told before it is applied")

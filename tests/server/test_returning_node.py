@@ -7,13 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import pytest
+from raft.test_backlog import BACKLOG_MIN
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.client.endpoints import EndpointTracker
 from marble.database import Table
 from marble.errors import UnavailableError
-from marble.raft.follower import BACKLOG_MIN
 from marble.replica import driver
 from marble.replica.driver import Driver
 from marble.replica.jobs import ApplyJob, MachineJob

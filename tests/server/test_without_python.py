@@ -45,7 +45,7 @@ def unaided[T](call: Callable[[], T]) -> T:
         return [] if looks else [found]
 
     with pytest.MonkeyPatch.context() as patch:
-        for owner, name in ((CallReads, "find"), (CallReads, "scan"), (CallChanges, "_begin")):
+        for owner, name in ((CallReads, "find"), (CallReads, "scan"), (CallChanges, "check_call")):
             patch.setattr(owner, name, noted(getattr(owner, name)))
         return eventually(attempt, "a call without Python")[0]
 

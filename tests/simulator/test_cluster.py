@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -57,29 +56,25 @@ def test_a_fresh_seed_with_tables_in_files() -> None:
     simulate(SWARM_FILES, FRESH_SEED, STEPS)
 
 
-@pytest.mark.slow
-def test_each_kind_of_change_comes_as_a_call() -> None:
-    injected = sum((Counter(simulate("calls", seed, STEPS).injected) for seed in (1, 2, 3)), Counter())
-    kinds = ("WRITE", "DELETE", "TRANSACTION", "CONDITIONAL", "ADJUSTMENT")
-    assert [kind for kind in kinds if not injected.get(f"calls of kind {kind}")] == []
-    assert tuple(kind for kind in kinds if injected.get(f"certain calls of kind {kind}")) == kinds[:3]
+def test_writes_and_reads_come_from_streams_and_are_queued_for_the_engine() -> None:
+    injected = simulate("calls", 1, STEPS).injected
+    assert {"writes submitted by streams", "reads submitted by streams", "writes queued for the engine"} <= {*injected}
 
 
 @pytest.mark.slow
-def test_merges_are_answered_at_their_commit_beside_those_that_are_refused() -> None:
+def test_some_merges_are_refused() -> None:
     injected = simulate("merges", 1, STEPS).injected
-    assert injected["merges that nothing can refuse"] > 0
     assert injected["sums that did not fit"] > 0
 
 
-def test_lines_go_both_ways_and_are_refused_in_their_middle() -> None:
+def test_lines_are_refused_in_their_middle() -> None:
     injected = simulate("lines", 1, 5000).injected
-    assert {"quick writes of lines", "slow writes of lines", "lines refused", "writes behind a refusal"} <= {*injected}
+    assert {"writes of lines", "lines refused"} <= {*injected}
 
 
-def test_sessions_end_while_writes_are_answered_at_their_commit() -> None:
+def test_sessions_end_while_writes_are_in_flight() -> None:
     injected = simulate("sessions", 1, 5000).injected
-    assert {"sessions expired", "jumps of all clocks", "crowds of sessions", "quick writes of lines"} <= {*injected}
+    assert {"sessions expired", "jumps of all clocks", "crowds of sessions", "writes of lines"} <= {*injected}
     assert sessions.SESSION_ANSWERS_MAX == 4096, "what runs next in this process has the real limits"
 
 

@@ -31,13 +31,6 @@ def test_partitions_follow_schema_changes() -> None:
     assert simulate("alterations", 1, STEPS).injected["partitioned tables altered"] > 0
 
 
-@pytest.mark.slow
-def test_partitions_answer_writes_and_transactions_at_their_commit() -> None:
-    injected = simulate("placement", 3, STEPS).injected
-    assert injected["certain calls of kind WRITE"] > 0
-    assert injected["certain calls of kind TRANSACTION"] > 0
-
-
 @pytest.mark.long(sample=1)
 @pytest.mark.parametrize("seed", [1, 3, 4])
 def test_money_moves_between_partitions_and_none_is_lost(seed: int) -> None:

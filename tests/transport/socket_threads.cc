@@ -1,4 +1,4 @@
-// One thread sends on a call, another receives, a third cancels: for the compiler's sanitizers. See tests/fast_path/test_sanitized.py.
+// One thread sends on a call, another receives, a third cancels: for the compiler's sanitizers. See tests/core/test_sanitized.py.
 // The server gives each message back. By turns the calls go over plain sockets, encrypted ones, and UCX.
 
 #include <sys/socket.h>

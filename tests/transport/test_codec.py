@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from marble._core.raft import (
-    EntrySpan,
     Proposal,
     build_entries,
     concat_entries,
@@ -21,6 +20,7 @@ from marble._core.raft import (
     payload_at,
     places_checksum,
 )
+from marble._core.replication import EntrySpan
 from marble._core.rows import xxh3_64
 from marble.config.members import encode_members
 from marble.errors import InvariantError, ProtocolError, UsageError

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from marble._core.raft import EntrySpan, Proposal, build_entries, concat_entries, entry_span
+from marble._core.raft import Proposal, build_entries, concat_entries, entry_span
+from marble._core.replication import EntrySpan
 from marble.config.members import encode_members
 from marble.raft.messages import Message, MessageKind
 from marble.transport.link.merging import MERGED_BYTES_MAX, merge_appends

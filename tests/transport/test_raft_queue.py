@@ -6,7 +6,8 @@ import pyarrow as pa
 import pytest
 from hand_clock import HandClock
 
-from marble._core.raft import EntrySpan, Proposal, build_entries, entry_span
+from marble._core.raft import Proposal, build_entries, entry_span
+from marble._core.replication import EntrySpan
 from marble.raft.messages import Message, MessageKind
 from marble.runtime.metrics import Metrics
 from marble.transport.link.options import TransportOptions

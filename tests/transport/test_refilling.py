@@ -12,12 +12,12 @@ from collections.abc import Iterable
 
 import pytest
 from hand_clock import HandClock
+from raft.driven import Raft
 
-from marble._core.raft import EntrySpan, TermIndex
+from marble._core.replication import EntrySpan, TermIndex
 from marble.config import RaftClusterConfig
 from marble.node.options import options_of
 from marble.raft.config import MemoryStorage, RaftConfig
-from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
 from marble.runtime.metrics import Metrics
 from marble.transport.link.options import TransportOptions

@@ -352,8 +352,6 @@ cdef class TableApplier(Applier):
             self.status = self.leases.Check(part[0], &self.context)
         elif self.begin(part.table, &table):
             self.status = ExecutePart(part[0], table, &self.context, &self.rows)
-            if IsRefusal(self.status) and part.is_condition():
-                self.status = PreferLockedOrMoved(self.parts, i, table[0], &self.context)
         else:
             return UNKNOWN_TABLE
         return DONE if self.status.ok() else FAILED

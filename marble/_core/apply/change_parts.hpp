@@ -229,11 +229,4 @@ inline Result<std::shared_ptr<RecordBatch>> RowsOf(const ChangePart& part, const
   return rows;
 }
 
-// Whether applying `part` cannot fail.
-inline bool IsCertain(const ChangePart& part, const PlainTable& table) {
-  if (table.schema == nullptr || (part.kind != kWrite && part.kind != kDelete)) return false;
-  const auto rows = RowsOf(part, table);
-  return rows.ok() && (part.kind == kDelete || table.IsCertain(**rows));
-}
-
 }  // namespace marble

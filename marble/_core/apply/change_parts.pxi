@@ -14,7 +14,6 @@ cdef extern from "apply/change_parts.hpp" namespace "marble" nogil:
         uint64_t since
 
     CResult[vector[CChangePart]] PartsOf(uint8_t kind, uint32_t table, shared_ptr[CBuffer] payload) except +
-    cbool IsCertain(const CChangePart& part, const CPlainTable& table) except +
     CResult[shared_ptr[CBuffer]] EncodePayload(const CRecordBatch& batch)
     CResult[shared_ptr[CBuffer]] EncodeParts(const vector[CChangePart]& parts, cbool conditional)
 
@@ -112,16 +111,3 @@ def tables_of_parts(uint8_t kind, payload, find):
             return None
         tables.add(part.table)
     return tables
-
-
-def is_certain(uint8_t kind, uint32_t table, payload, find):
-    cdef CResult[vector[CChangePart]] parts = PartsOf(kind, table, unwrap_buffer(payload).ValueOrDie())
-    cdef PlainTable plain
-    if not parts.ok():
-        return False
-    cdef vector[CChangePart] wanted = parts.ValueOrDie()
-    for part in wanted:
-        plain = find(part.table)
-        if plain is None or not IsCertain(part, plain.core):
-            return False
-    return True

@@ -115,34 +115,6 @@ class ConditionCheck {
   std::optional<std::pair<Refusal, size_t>> violation_;  // and the row of the condition
 };
 
-// Condition `refused` of `parts` has been refused. If directly following conditions demand the same of keys that are locked or have moved, that
-// becomes the reason. Stored logs depend on this: the client retried such an entry with the same request id.
-inline Status PreferLockedOrMoved(const std::vector<ChangePart>& parts, size_t refused, const WritableTable& table, EntryContext* context) noexcept {
-  return Guarded([&]() -> Status {
-    const ChangePart& first = parts[refused];
-    const auto is = [context](std::string_view code) { return context->refusal.code == code; };
-    bool converts = !is("column_dropped") && !is("cast_failed"), locked = false, moved = false, valid = !is("malformed");
-    Refusal own = context->refusal;
-    for (const ChangePart& part : std::span(parts).subspan(refused + 1)) {
-      if (part.kind != first.kind || part.table != first.table || part.columns != first.columns || part.since != first.since) break;
-      PartRows asked;
-      Status status = asked.Read(part, table, context);
-      if (status.ok()) status = asked.ResolveColumns(part, table, context);
-      if (status.ok()) {
-        moved |= table.readable && !asked.Within(table.readable->lower, table.readable->upper);
-        continue;
-      }
-      if (!IsRefusal(status)) return status;
-      valid &= !is("malformed");
-      locked |= is("locked");
-      converts = false;
-    }
-    if (valid && locked) return context->Refuse({"locked"});
-    const bool was_locked = own.code == std::string_view("locked");
-    return context->Refuse(valid && converts && moved && !was_locked ? Refusal{"moved"} : std::move(own));
-  });
-}
-
 // The leases that have been granted, for conditions on them. marble/model/leases.py grants them.
 struct LeaseTable {
   struct Grant {

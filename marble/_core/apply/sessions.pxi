@@ -99,19 +99,6 @@ cdef class SessionTable:
         with self.lock:
             return self.places.size()
 
-    @property
-    def roomy(self):
-        with self.lock:
-            return self.places.size() < self.sessions_max // 2 and self.cost < self.cost_max // 2
-
-    def last_sequence(self, uint64_t session_id):
-        cdef Session* session
-        with self.lock:
-            session = self.find(session_id)
-            if session == NULL:
-                return 0
-            return session.floor if session.results.empty() else session.results.back().sequence
-
     def used_us(self, uint64_t session_id, uint64_t time_us):
         cdef Session* session
         with self.lock:

@@ -116,7 +116,6 @@ cdef extern from "apply/operations.hpp" namespace "marble" nogil:
     CStatus KeysOfPart(const CChangePart& part, const CPlainTable& table, vector[string]* keys, vector[CKeyRange]* ranges) noexcept
     CStatus ReadParts(uint8_t kind, uint32_t table, shared_ptr[CBuffer] payload, CEntryContext* context, vector[CChangePart]* parts) noexcept
     CStatus ExecutePart(const CChangePart& part, CWritableTable* table, CEntryContext* context, int64_t* rows) noexcept
-    CStatus PreferLockedOrMoved(const vector[CChangePart]& parts, size_t refused, const CWritableTable& table, CEntryContext* context) noexcept
     CStatus CheckPreparable(const CChangePart& part, const CWritableTable& table, CEntryContext* context) noexcept
     CStatus PurgeFrom(const string& lower, CWritableTable* table, CEntryContext* context) noexcept
     CStatus MergeAgain(

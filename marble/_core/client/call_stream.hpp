@@ -1,4 +1,4 @@
-// Small calls of many threads to one node, on one stream. The other end of it is marble/_core/net/replication/client_calls.hpp.
+// Small calls of many threads to one node, on one stream. The other end of it is marble/_core/node/client_calls.hpp.
 //
 // A fetch of changes waits at the node for any length of time, and holds up no other call.
 //

@@ -59,6 +59,7 @@ cdef extern from "raft/packed_entries.hpp" namespace "marble" nogil:
 
 
 cdef shared_ptr[CSchema] entry_schema = unwrap_schema(ENTRY_SCHEMA).ValueOrDie()
+cdef uint64_t INDEX_MAX = INT64_MAX
 cdef uint8_t CLOSE_SESSION = EntryKind.CLOSE_SESSION
 cdef uint8_t SNAPSHOT = EntryKind.SNAPSHOT
 

@@ -130,6 +130,13 @@ class OwnedEntries : public Entries {
 };
 using EntriesRef = std::shared_ptr<OwnedEntries>;
 
+// The consecutive entries [first, end), with `bytes` of payloads.
+struct EntryRun {
+  uint64_t first = 1, end = 1;
+  int64_t bytes = 0;
+  EntriesRef rows;
+};
+
 // Copies `from` to `row` and behind it in `space`, which has `places`. `filled`: bytes of payloads that are there already. Returns how many there are then.
 inline int32_t CopyEntries(const Entries& from, const EntryPlaces& places, uint8_t* space, int64_t row, int32_t filled) {
   if (from.rows == 0) return filled;

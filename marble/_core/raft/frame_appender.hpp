@@ -22,7 +22,6 @@
 #include <utility>
 #include <vector>
 
-#include "raft/fast_path.hpp"
 #include "raft/frame.hpp"
 #include "raft/frame_plan.hpp"
 #include "raft/segment_file.hpp"
@@ -106,18 +105,12 @@ class FrameAppender {
     const std::lock_guard lock(mutex_);
     return std::exchange(written_, {});
   }
-  // Waits up to `seconds` until `TakeWritten` has a frame or the log has failed.
-  void WaitForWritten(double seconds) {
-    std::unique_lock lock(mutex_);
-    arrived_.wait_for(lock, std::chrono::duration<double>(seconds), [&] { return !written_.empty() || !failure_.empty(); });
-  }
   // Refuses all further writes. The first reason is kept.
   void Fail(const std::string& why, int error_number = 0) {
     const std::lock_guard lock(mutex_);
     if (!failure_.empty()) return;
     failure_ = why;
     error_number_ = error_number;
-    arrived_.notify_all();
   }
   // Empty unless the log has failed.
   std::string failure() {
@@ -272,7 +265,6 @@ class FrameAppender {
         written_.push_back(std::move(range));
       }
     }
-    arrived_.notify_all();
   }
 
   void Take() {
@@ -450,7 +442,7 @@ class FrameAppender {
 
   // Guarded by the mutex, which is never held during I/O.
   std::mutex mutex_;
-  std::condition_variable free_, space_, arrived_;
+  std::condition_variable free_, space_;
   bool taken_ = false, waits_for_space_ = false, lacks_space_ = false;
   std::chrono::steady_clock::time_point taken_at_;
   int locking_ = 0;  // Callers of `Lock` go first: back-to-back writes would starve them.

@@ -42,7 +42,6 @@ cdef extern from "raft/frame_appender.hpp" namespace "marble" nogil:
         CResult[COutcome] Write(const vector[CEntryRunToWrite]& runs, cbool waits)
         CResult[cbool] WriteStates(vector[StateRow] states)
         vector[CWrittenFrame] TakeWritten()
-        void WaitForWritten(double seconds)
         void Fail(const string& why)
         string failure()
         int error_number()
@@ -219,10 +218,6 @@ cdef class FrameAppender:
             end = writer.end()
             writer.Unlock()
         return end.segment, end.offset, end.chain
-
-    def wait_for_written(self, double seconds):
-        with nogil:
-            writer_of(self).WaitForWritten(seconds)
 
     def fail(self, str why):
         writer_of(self).Fail(why.encode("utf-8", "replace"))

@@ -1,4 +1,4 @@
-// What a client and a node say to each other on a stream for many partitions of a table: see marble/_core/net/replication/partition_writes.hpp.
+// What a client and a node say to each other on a stream for many partitions of a table: see marble/_core/node/partition_writes.hpp.
 #pragma once
 
 #include <cstdint>

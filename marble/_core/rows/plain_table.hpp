@@ -64,8 +64,6 @@ inline bool HasCounts(const arrow::ArrayData& column) {
   return false;
 }
 
-struct FormerColumns;
-
 // What is written into a table, or deleted from it: then the columns are the key's.
 struct PlainTable {
   uint32_t id = 0;
@@ -77,12 +75,8 @@ struct PlainTable {
   Expiry expiry;
   std::vector<MergeOperator> operators;         // of each column; none: a row replaces the one with its key
   std::shared_ptr<arrow::RecordBatch> lacking;  // one row of the columns that a writer may leave out; null: there are none
-  std::shared_ptr<const FormerColumns> former;  // null: rows are given in `schema`
-  int64_t certain_rows_max = INT64_MAX;         // Merging may refuse a write of more.
+  int64_t rows_max = INT64_MAX;                 // of one write in a previous schema, whose new columns each replica fills in
 
-  const std::shared_ptr<arrow::Schema>& given_schema() const;
-  // Whether applying `rows`, which are right, cannot fail, whatever is there.
-  bool IsCertain(const arrow::RecordBatch& rows) const { return rows.num_rows() <= certain_rows_max; }
   bool TakesAdditions(int column) const { return operators.empty() && !(expiry.stamped && column == expiry.column); }
 
   // `places`: where the key's columns are in `rows`. Null: they cannot be encoded.
@@ -125,18 +119,8 @@ struct PlainTable {
   // Whether a write of `rows` is right.
   bool Fits(const arrow::RecordBatch& rows) const {
     const auto& other = rows.schema();
-    return (other == schema || other->Equals(*schema, /*check_metadata=*/true)) && Holds(rows);
+    return rows.num_rows() <= rows_max && (other == schema || other->Equals(*schema, /*check_metadata=*/true)) && Holds(rows);
   }
 };
-
-// In which somebody gives rows who knows a table as it was before an alteration: see former_columns.hpp.
-struct FormerColumns {
-  PlainTable table;
-  std::vector<int> places;  // this and the next: a `ColumnMapping`
-  std::shared_ptr<arrow::RecordBatch> defaults;
-  int64_t rows_max = 0;  // For more the defaults would take too much of the log.
-};
-
-inline const std::shared_ptr<arrow::Schema>& PlainTable::given_schema() const { return former == nullptr ? schema : former->table.schema; }
 
 }  // namespace marble

@@ -48,28 +48,19 @@ cdef object made(const CResult[shared_ptr[CRecordBatch]]& batch):
     return None if rows.get() == NULL else wrap_batch(rows)
 
 
-cdef shared_ptr[CFormerColumns] former_columns(PlainTable table, places, defaults, int64_t rows_max) except *:
-    cdef shared_ptr[CFormerColumns] former = make_shared[CFormerColumns]()
-    former.get().table, former.get().places, former.get().rows_max = table.core, places, rows_max
-    former.get().defaults = unwrap_batch(defaults).ValueOrDie()
-    return former
-
-
 @cython.final
 cdef class PlainTable:
     def __cinit__(self, uint32_t table, schema, key, bytes lower=None, bytes upper=None, *,
-                  deletes=False, expiry=None, operators=(), lacking=None, former=None, certain_rows_max=None):
+                  deletes=False, expiry=None, operators=(), lacking=None, rows_max=None):
         self.core.id = table
+        if rows_max is not None:
+            self.core.rows_max = rows_max
         if expiry is not None:
             self.core.expiry.column, self.core.expiry.ttl_us, self.core.expiry.unit_ns, self.core.expiry.stamped = expiry
         for number in operators:
             self.core.operators.push_back(<MergeOperator><uint8_t>number)
-        if certain_rows_max is not None:
-            self.core.certain_rows_max = certain_rows_max
         if lacking is not None:
             self.core.lacking = unwrap_batch(lacking).ValueOrDie()
-        if former is not None:
-            self.core.former = former_columns(former[0], former[1], former[2], former[3])
         if deletes:
             self.core.kind = kDelete
         schema_of(schema, &self.core.schema)

@@ -28,9 +28,6 @@ from marble.types import NO_NODE
 ONLY: Final = 1 << 9
 """A flag of the stream's opener: there is one network path to the peer, so this stream replaces earlier ones of its lane."""
 
-FAST_PATH: Final = 1 << 11
-"""A flag of the node: it accepts streams of `Lane.FAST_PATH`, which it does not with ``native_replication`` off."""
-
 WAY_BACK: Final = 1 << 15
 """A flag of the stream's opener: the stream only answers a peer that is not a member."""
 
@@ -101,7 +98,6 @@ class Handshake:
         secret: Callable[[], Secret | None] = lambda: None,
     ) -> None:
         self.incarnations: PeerIncarnations = NoIncarnations()
-        self.flags = 0
         """The flags that each hello of this node carries."""
         self._codec = codec
         self._advertised = advertised
@@ -113,7 +109,7 @@ class Handshake:
 
     def hello(self, to: int, lane: Lane, flags: int = 0) -> bytes:
         """What this node says to `to` when it opens a stream for `lane`; to `NO_NODE`: who are you?"""
-        return self._codec.hello(to, self._advertised, self.incarnations.incarnation, lane, self.flags | flags)
+        return self._codec.hello(to, self._advertised, self.incarnations.incarnation, lane, flags)
 
     def greet(self, chunks: Iterator[Chunk]) -> IncomingPeer | None:
         """Find out who opened this stream; None if it ended at once. Nothing is kept of it before it has proved who it is.
@@ -135,7 +131,7 @@ class Handshake:
         """What to answer `caller`."""
         said, own = caller.hello, self.incarnations
         founders = [*own.founders().items()] if isinstance(own, Acquaintances) else []
-        answer = self._codec.hello(said.sender, self._advertised, own.incarnation, said.lane, self.flags, founders)
+        answer = self._codec.hello(said.sender, self._advertised, own.incarnation, said.lane, 0, founders)
         return caller.proof.answer(answer)
 
     def confirm(self, caller: IncomingPeer, chunks: Iterator[Chunk]) -> bool:
@@ -152,8 +148,8 @@ class Handshake:
             self._keep(caller.hello)
         return True
 
-    def call(self, peer: int, lane: Lane, stream: FlightStream, flags: int = 0) -> int:
-        """Say hello on `stream`, with these flags of the stream, and wait for the answer of `peer`. Returns the peer's flags.
+    def call(self, peer: int, lane: Lane, stream: FlightStream, flags: int = 0) -> None:
+        """Say hello on `stream`, with these flags of the stream, and wait for the answer of `peer`.
 
         Raises ProtocolError as `greet` and `confirm`, and what the stream raises.
         """
@@ -163,7 +159,6 @@ class Handshake:
         self._keep(hello, dict(hello.founders))
         if last_word is not None:
             stream.write(last_word, None)
-        return hello.flags
 
     def ask(self, stream: FlightStream, endpoint: str) -> int:
         """Ask who is at the other end of `stream`, at `endpoint`; the stream is of no other use. Raises as `call`."""

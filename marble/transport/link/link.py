@@ -33,7 +33,6 @@ from marble._core.raft import ENTRY_SCHEMA
 from marble.raft.messages import MessageKind
 from marble.runtime.logs import fields
 from marble.runtime.threads import alarm
-from marble.transport.link.handshake import FAST_PATH
 from marble.transport.link.interfaces import SendQueue, StreamHooks
 from marble.transport.link.keepalive import Keepalive
 from marble.transport.link.message_codec import MessageCodec
@@ -150,7 +149,7 @@ class Link:
     def open_fast_path(self) -> FlightStream | None:
         """As `marble.transport.port.flight.FlightTransport.open_fast_path`."""
         near = self._keepalive.shortest_s <= NEAR_S
-        if not (self._control.connected and self._control.peer_flags & FAST_PATH and near):
+        if not (self._control.connected and near):
             return None
         options = self._context.options
         stream = FlightStream(

@@ -25,7 +25,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from marble._core.raft import EntrySpan
+from marble._core.replication import EntrySpan
 from marble.runtime.env import Clock
 from marble.runtime.metrics import Metrics
 from marble.transport.link.merging import merge_appends

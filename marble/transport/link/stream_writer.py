@@ -149,8 +149,6 @@ class StreamWriter:
         self._finishing = threading.Event()
         self._poked = threading.Event()
         self._stream: FlightStream | None = None
-        self.peer_flags = 0
-        """The flags of the peer's hello on the last stream."""
         self._logged: set[str] = set()
         """What was logged since the last stream that worked for a while: a peer may be away for days."""
         self._packets = context.metrics.counter("transport_packets_sent", peer=peer)
@@ -337,7 +335,7 @@ class StreamWriter:
                 raise fl.FlightCancelledError("the link stops")
             self._greeting_at = self._context.clock.monotonic()
             own = (ONLY if self._only else 0) | (0 if self._context.is_named(self.peer) else WAY_BACK)
-            self.peer_flags = self._context.handshake.call(self.peer, self._lane, stream, own)
+            self._context.handshake.call(self.peer, self._lane, stream, own)
             if self._keepalive is not None:
                 self._keepalive.begin(self._context.clock.monotonic())
                 self._start_listener(stream, partial(self._echoed, self._keepalive))

@@ -29,7 +29,7 @@ from marble.errors import InvariantError, ProtocolError, UnavailableError, Usage
 from marble.runtime.env import Clock, Random, SystemClock, SystemRandom
 from marble.runtime.metrics import Metrics
 from marble.runtime.threads import alarm
-from marble.transport.link.handshake import FAST_PATH, Handshake, PeerIncarnations
+from marble.transport.link.handshake import Handshake, PeerIncarnations
 from marble.transport.link.message_codec import MessageCodec
 from marble.transport.link.message_receiver import MessageReceiver
 from marble.transport.link.messaging import SEND_TIMEOUT_S, Messaging, OnMessages, Peer
@@ -268,7 +268,6 @@ class FlightTransport(Messaging):
         # Twice in less than an election timeout.
         self._watch.add(break_stuck, self.options.silent_quick_s / 3)
         self._incoming.fast_path = fast_path
-        self._handshake.flags |= FAST_PATH
 
     def open_fast_path(self, peer: int) -> FlightStream | None:
         """A stream for `Lane.FAST_PATH` to `peer`, if that takes such, and is near.

@@ -45,9 +45,6 @@ UNDER_WAY_BATCHES_MAX: Final = 1024
 UNDER_WAY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The same in bytes of Arrow buffers; a single larger batch is let through alone."""
 
-ANSWERED_WAIT_S: Final = 0.2
-"""How long at most a stream is not read from so that it can be handed on when it owes nothing."""
-
 RELAY_END_TIMEOUT_S: Final = 1.0
 """How long the end of a stream waits for its relay, which by then owes nothing."""
 
@@ -195,12 +192,6 @@ class PutReceiver:
                 self._relayed = self._routes.open_relay is not None and not self._routes.leads()
             sent = self._send(batch, stamp)
             self._append(_Item(batch, stamp, size, sent, time.monotonic() + self._routes.timeout_s))
-
-    def wait_answered(self) -> bool:
-        """Wait a little until all that was taken is answered. Whether it is, and nothing was refused or went to another node."""
-        with self._state:
-            self._state.wait_for(lambda: not self._window or self._broken or self._stopping, ANSWERED_WAIT_S)
-            return not (self._window or self._broken or self._stopping or self._refusal or self._relayed)
 
     def refuse(self, error: MarbleError) -> None:
         """Answer `error` in the place of a batch that cannot be taken."""

@@ -24,7 +24,6 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from marble._core.raft import (
-    EntrySpan,
     admit_entries,
     entry_span,
     group_of_entries,
@@ -32,6 +31,7 @@ from marble._core.raft import (
     payload_at,
     places_checksum,
 )
+from marble._core.replication import EntrySpan
 from marble._core.rows import xxh3_64
 from marble.errors import InvariantError, ProtocolError, UsageError
 from marble.raft.messages import Message, MessageKind

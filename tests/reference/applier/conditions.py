@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
@@ -65,17 +64,6 @@ def check_conditions(
     dated_from: int = 0,
 ) -> None:
     """Raise the ConditionError of the first condition that does not hold, or UsageError for one that does not fit its table."""
-    together = payload.gathered(conditions)
-    if together is not conditions:
-        # Among conditions that demand the same, a locked or moved key takes precedence.
-        with contextlib.suppress(ConditionError, UsageError):
-            _check_each(together, table, leases, time_us, dated_from)
-    _check_each(conditions, table, leases, time_us, dated_from)
-
-
-def _check_each(
-    conditions: Sequence[payload.Condition], table: Callable[[int], Tree], leases: Leases, time_us: int, dated_from: int
-) -> None:
     for number, condition in enumerate(conditions):
         if condition.table == LEASES.id:
             _check_lease(number, condition, leases, time_us)
