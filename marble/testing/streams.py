@@ -81,6 +81,8 @@ class SimulatedStreams:
         """Put `write` on the disk. Raises as `Log.sync`."""
         if write.run():
             return
+        if not isinstance(self._failure, OSError):
+            self.check()  # What `roll` has raised. The appender knows only its text.
         try:
             self._log.appender.raise_failure()
         except OSError as error:

@@ -10,6 +10,7 @@ import pytest
 from server.cluster import Cluster, eventually
 
 import marble
+from marble.node.pending_requests import PendingRequests
 from marble.replica.jobs import ApplyJob
 
 SCHEMA = pa.schema([("id", pa.int64())])
@@ -40,6 +41,8 @@ def test_what_somebody_waits_for_is_applied_first(
         assert (table.count_rows(), plain.count_rows()) == (1000, 1000)
         monkeypatch.setattr(type(applier), "quick", False)
         monkeypatch.setattr(ApplyJob, "run", held)
+        # As at a follower, where no writer waits.
+        monkeypatch.setattr(PendingRequests, "owes", property(lambda requests: requests.pending.any))
         large = pa.table({"id": range(50_000 * PARTITIONS)})  # Too much for the committing thread to apply.
         try:
             table.write_async(large)

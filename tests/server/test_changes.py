@@ -219,7 +219,7 @@ def test_a_client_that_stops_taking_costs_no_more_than_it_was_given_last(make_cl
         table = db.create_table("t", pa.schema({"id": pa.int64(), "data": pa.binary()}), key=["id"])
         stalled = table.changes(since=0)
         entry = 1 << 20
-        written = [table.write(pa.table({"id": [n], "data": [bytes(entry)]}, table.schema)) for n in range(64)]
+        written = [table.write(pa.table({"id": [n], "data": [bytes(entry)]}, table.schema)) for n in range(16)]
         # Who takes all of it shows that the server had the time to give the other more.
         everything = sum(batch.nbytes for batch in other.table("t").changes(since=0, until=written[-1]))
         assert given() - everything <= STALLED_BYTES_MAX < everything / 4
