@@ -347,11 +347,6 @@ class Outcomes:
         while self._resting:
             self._resting.pop()()
 
-    def wake(self) -> None:
-        """Let all who wait see whether they have given up."""
-        with self._news:
-            self._tell()
-
     def halt(self, why: str) -> None:
         """No entries come for now, for this reason; "": they may again."""
         with self._news:

@@ -181,7 +181,7 @@ class Node:
             )
             check_log(self._log.report, len(options.endpoints) > 1)
             self.replication = self._replicate(transport, stack)
-            """Takes the streams of `marble.transport.wire.codec.Lane.FAST_PATH`."""
+            """Takes the streams of `marble.transport.wire.codec.Lane.REPLICATION`."""
             self._hosted = self._host(closing)
             for group, machine in sorted(given.items()):
                 self._hosted.add(group, machine, Members((options.node_id,)) if group in self._alone else genesis)

@@ -49,7 +49,7 @@ class NearTransport(Protocol):
 
     def reached_at(self, peer: int) -> list[str]: ...
 
-    def open_fast_path(self, peer: int) -> FlightStream | None: ...
+    def open_replication(self, peer: int) -> FlightStream | None: ...
 
 
 class Engine(Protocol):
@@ -233,7 +233,7 @@ class NodeReplication:
 
     def _talk(self, peer: int, lane: int) -> None:
         assert self._transport is not None
-        stream = self._transport.open_fast_path(peer)
+        stream = self._transport.open_replication(peer)
         if stream is None:
             return
         try:

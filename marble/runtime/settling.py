@@ -67,7 +67,7 @@ def completes_calls() -> None:
 
 
 def is_completing() -> bool:
-    """Whether the calling thread is one. It may hold the state of a fast path, and would wait for itself if it used that."""
+    """Whether the calling thread is one. It must not wait for a write or a read that it may have to complete itself."""
     return _here.completes
 
 

@@ -209,7 +209,7 @@ class RunningServer:
             monitoring.show(PageData(backend, viewers.of, queries))
 
             node.start()
-            flight.take_fast_path(node.replication.serve, node.replication.break_stuck)
+            flight.take_replication(node.replication.serve, node.replication.break_stuck)
             flight.start(
                 node.receive,
                 groups,

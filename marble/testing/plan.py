@@ -493,7 +493,7 @@ PLANS: Final[dict[str, Plan]] = {
             tables=TableFiles(flips=0.1, losses=0.03, inline_bytes=1500),
             snapshot_distance=25,
             snapshot_tail=0,
-            # With most logs lent, hardly a history fetches a damaged file (see the mutants).
+            # With more streams, few histories fetch a corrupt file (see the mutants).
             streams=0.2,
         ),
         # Files are damaged while others need them: what a leader offers is not to be had, and only it can mend that.

@@ -24,7 +24,7 @@ class Faulty:
         self.asked = 0
         self.again = threading.Event()
 
-    def open_fast_path(self, peer: int) -> FlightStream | None:
+    def open_replication(self, peer: int) -> FlightStream | None:
         self.asked += 1
         if self.asked == 1:
             raise ZeroDivisionError
@@ -51,7 +51,7 @@ class Unwilling:
     def __init__(self) -> None:
         self.asked = threading.Semaphore(0)
 
-    def open_fast_path(self, peer: int) -> None:
+    def open_replication(self, peer: int) -> None:
         self.asked.release()
 
 

@@ -50,7 +50,7 @@ def play(cluster: Cluster, role: str) -> None:
     ):
         hangs.symlink_to(cluster.directory / str(node))
         try:
-            with contextlib.suppress(OutcomeUnknownError):  # If the others were too slow to answer on the fast path.
+            with contextlib.suppress(OutcomeUnknownError):  # If the others were too slow to answer on their streams.
                 own.write(rows(1, 2))
             eventually(
                 lambda: cluster.servers[node].database.status()["leader_id"] not in (None, 0, node), "another leader"

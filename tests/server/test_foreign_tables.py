@@ -121,7 +121,7 @@ def transact(db: marble.Database, text: str) -> int:
     return t.index
 
 
-@pytest.mark.parametrize("sequence", [0, 2], ids=["by Python", "by the fast path"])
+@pytest.mark.parametrize("sequence", [0, 2], ids=["by Python", "natively"])
 def test_a_line_stays_with_the_table_that_it_began_with(
     server: marble.RaftServer, db: marble.Database, sequence: int
 ) -> None:

@@ -1,4 +1,4 @@
-"""Linearizable reads of a node's own process, and scans from afar: confirmed by the fast path, at followers too."""
+"""Linearizable reads of a node's own process, and scans from afar: confirmed without the engine, at followers too."""
 
 from __future__ import annotations
 
@@ -92,14 +92,14 @@ def test_a_node_that_is_left_alone_confirms_nothing(make_cluster: Callable[..., 
 def test_a_process_that_answers_late_is_not_taken_for_a_distant_one(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As one does in which another thread computes. Distant nodes have no fast path."""
+    """As one does in which another thread computes. Distant nodes have no replication streams."""
     monkeypatch.setattr(Keepalive, "round_trip_s", 10 * NEAR_S)
     cluster = make_cluster()
     eventually(node_of(cluster, cluster.leader()).confirm_quickly, "a quick read")
 
 
 def test_the_engine_does_not_wait_for_itself(make_cluster: Callable[..., Cluster]) -> None:
-    """A callback of a write may run there, while the fast path is held."""
+    """A callback of a write may run there."""
     cluster = make_cluster()
     for number in cluster.servers:
         node = node_of(cluster, number)

@@ -111,5 +111,3 @@ def test_a_write_of_another_row_lets_rows_expire(place: Place) -> None:
             index = table.write({"id": 1, "at": None})
             assert table.get(0) is None
             assert backend.machine.applied_index >= index
-
-

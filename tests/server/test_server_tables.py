@@ -61,7 +61,7 @@ def test_who_asks_for_it_is_told_that_another_node_leads(shared: Cluster, table:
 
 
 def test_a_callback_of_a_refused_write_that_writes_does_not_stop_the_node(make_cluster: Callable[..., Cluster]) -> None:
-    """It runs on the engine's thread, while that holds the fast path."""
+    """It runs on the engine's thread."""
     cluster = make_cluster()
     cluster.create_table("t")
     server = cluster.servers[cluster.follower()]

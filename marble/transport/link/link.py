@@ -146,8 +146,8 @@ class Link:
     def _reached(self) -> bool:
         return self._control.connected
 
-    def open_fast_path(self) -> FlightStream | None:
-        """As `marble.transport.port.flight.FlightTransport.open_fast_path`."""
+    def open_replication(self) -> FlightStream | None:
+        """As `marble.transport.port.flight.FlightTransport.open_replication`."""
         near = self._keepalive.shortest_s <= NEAR_S
         if not (self._control.connected and near):
             return None
@@ -161,7 +161,7 @@ class Link:
         )
         try:
             with alarm(f"marble-fast-path-alarm-{self.peer}", options.connect_timeout_s, stream.cancel):
-                self._context.handshake.call(self.peer, Lane.FAST_PATH, stream)
+                self._context.handshake.call(self.peer, Lane.REPLICATION, stream)
         except BaseException:
             stream.close()
             raise

@@ -147,7 +147,7 @@ class Paths:
         proof_at = max(link.proved_at for link in self._links)
         return [link.answers(now, proof_at) for link in self._links]
 
-    def open_fast_path(self) -> None:
+    def open_replication(self) -> None:
         """There is none: entries take all ways, and change them, as only the streams here can."""
 
     def start(self) -> None:

@@ -40,7 +40,7 @@ from marble.transport.link.peer_stream import FlightArrival, FlightStream
 from marble.transport.link.peers import Peers, host_of
 from marble.transport.link.stream_writer import LinkContext
 from marble.transport.link.watchdog import LinkWatchdog
-from marble.transport.port.incoming_streams import FastPath, IncomingStreams, Receiver
+from marble.transport.port.incoming_streams import IncomingStreams, Receiver, ReplicationHandler
 from marble.transport.port.listener import PortListener
 from marble.transport.port.port import FlightService
 from marble.transport.security.exposure import Callers
@@ -263,19 +263,19 @@ class FlightTransport(Messaging):
         link = self._peers.links.get(to)
         return link is not None and link.send(envelopes)
 
-    def take_fast_path(self, fast_path: FastPath, break_stuck: Callable[[], None]) -> None:
-        """Let `fast_path` have the streams of `Lane.FAST_PATH`, and `break_stuck` look at its own. Only before `start`."""
+    def take_replication(self, replication: ReplicationHandler, break_stuck: Callable[[], None]) -> None:
+        """Let `replication` have the streams of `Lane.REPLICATION`, and `break_stuck` look at its own. Only before `start`."""
         # Twice in less than an election timeout.
         self._watch.add(break_stuck, self.options.silent_quick_s / 3)
-        self._incoming.fast_path = fast_path
+        self._incoming.replication = replication
 
-    def open_fast_path(self, peer: int) -> FlightStream | None:
-        """A stream for `Lane.FAST_PATH` to `peer`, if that takes such, and is near.
+    def open_replication(self, peer: int) -> FlightStream | None:
+        """A stream for `Lane.REPLICATION` to `peer`, if that is near.
 
         Raises one of `STREAM_ERRORS`, or ProtocolError.
         """
         link = self._peers.links.get(peer)
-        return None if link is None or self._stopped else link.open_fast_path()
+        return None if link is None or self._stopped else link.open_replication()
 
     def connected(self, peer: int) -> bool:
         """Whether the stream to `peer` is open, as far as this node knows."""

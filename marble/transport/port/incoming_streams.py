@@ -28,8 +28,8 @@ ORDERED: Final = frozenset({Lane.LOG, Lane.MESSAGES})
 """Lanes whose packets may come in parts."""
 
 Receiver = Callable[[list[Envelope]], None]
-FastPath = Callable[[int, fl.MetadataRecordBatchReader, fl.MetadataRecordBatchWriter], None]
-"""Takes what a node sends on a stream of `Lane.FAST_PATH`, until that ends."""
+ReplicationHandler = Callable[[int, fl.MetadataRecordBatchReader, fl.MetadataRecordBatchWriter], None]
+"""Takes what a node sends on a stream of `Lane.REPLICATION`, until that ends."""
 
 
 class IncomingStreams:
@@ -39,8 +39,8 @@ class IncomingStreams:
     ----------
     receiver
         Gets messages of Raft; None: they are refused.
-    fast_path
-        Gets the streams of `Lane.FAST_PATH`; None: they are refused.
+    replication
+        Gets the streams of `Lane.REPLICATION`; None: they are refused.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class IncomingStreams:
         metrics: Metrics,
     ) -> None:
         self.receiver: Receiver | None = None
-        self.fast_path: FastPath | None = None
+        self.replication: ReplicationHandler | None = None
         self._codec = codec
         self._handshake = handshake
         self._peers = peers
@@ -96,10 +96,10 @@ class IncomingStreams:
                 self._assemblies.fill(hello.sender, chunks, arrival.answer)
             elif hello.lane is Lane.MESSAGES:
                 self._messages.take(hello.sender, chunks)
-            elif hello.lane is Lane.FAST_PATH:
-                if self.fast_path is None:
+            elif hello.lane is Lane.REPLICATION:
+                if self.replication is None:
                     raise ProtocolError(f"node {self._codec.node_id} takes entries on another stream")
-                self.fast_path(hello.sender, *arrival.ends)
+                self.replication(hello.sender, *arrival.ends)
             else:
                 echoes = hello.lane is Lane.CONTROL
                 self._take_envelopes(hello.sender, chunks, arrival.answer if echoes else None, newest)

@@ -134,7 +134,7 @@ class WatchedSecurity:
             self._thread.join(STOP_TIMEOUT_S)
 
     def _interval_s(self) -> float:
-        """Until the files are to be looked at, or a token expires: streams of the fast path do not look at the time."""
+        """Until the files are to be looked at, or a token expires: native request streams do not look at the time."""
         tls, tokens, now_s = self._config.tls, self._config.tokens, self._wall_s()
         intervals = [each.reload_s for each in (tls, tokens) if each is not None]
         intervals += [max(STILL_S, holder.expires.timestamp() - now_s) for _, holder in self._rights if holder.expires]

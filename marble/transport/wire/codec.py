@@ -83,8 +83,8 @@ class Lane(enum.IntEnum):
     BULK = 2
     MESSAGES = 3
     PARTS = 4
-    FAST_PATH = 5
-    """Entries from a leader, each packet with one APPEND_ENTRIES, which is answered on the same stream (`marble.fast_path`)."""
+    REPLICATION = 5
+    """Appends and ReadIndex messages, which are answered on the same stream (`marble.node.replication`)."""
 
 
 _LANES: Final = {int(lane): lane for lane in Lane}
