@@ -233,7 +233,7 @@ def test_a_scan_leaves_a_paused_node_if_its_state_is_kept_elsewhere_and_else_wai
 
 @pytest.mark.parametrize("then", ["write", "close"])
 def test_nobody_waits_for_a_paused_leader_to_end_a_stream_that_owes_nothing(tmp_path: Path, then: str) -> None:
-    """Who has a table from before its integers became floats writes on a stream of its own for a while."""
+    """After a refusal on the shared stream, a table writes on a stream of its own for a while."""
     row = {"id": 1, "value": 1}
     with limited(tmp_path, 3, "1000") as (nodes, url), ThreadPoolExecutor(1) as pool:
         with marble.connect(url, timeout_s=DEADLINE_S) as other, marble.connect(url, timeout_s=DEADLINE_S) as db:
@@ -241,6 +241,8 @@ def test_nobody_waits_for_a_paused_leader_to_end_a_stream_that_owes_nothing(tmp_
             other.table("t").alter(widen={"value": pa.float64()})
             leader = nodes.processes[other.status()["leader_id"]].pid
             with mock.patch.object(limits, "ALONE_MIN_S", 10 * DEADLINE_S):
+                with pytest.raises(marble.UsageError):
+                    table.write({"id": 1, "value": 2**53 + 1})
                 before = table.write(row)
             stream = table._writer._stream
             assert stream._alone_until > time.monotonic()
