@@ -120,11 +120,9 @@ def a_transfer_ends(ledger: Ledger, raft: Raft, election_ticks: int) -> None:
 
 
 def sleeps_on_what_is_committed(raft: Raft) -> None:
-    """Who sleeps counts no time, and so would never send again, or miss, what was lost."""
-    if raft.quiesced and raft.commit_index < raft.last_index:
-        raise Violation(
-            f"node {raft.id} sleeps with entries up to {raft.last_index}, and {raft.commit_index} committed"
-        )
+    """A quiesced group has no timers to recover lost messages. Entries that a stream has added since wake it when the engine looks."""
+    if (last := raft.quiesced_index) is not None and raft.commit_index < last:
+        raise Violation(f"node {raft.id} is quiesced with entries up to {last}, and {raft.commit_index} committed")
 
 
 def who_takes_part_is_applied(ledger: Ledger, raft: Raft) -> None:
