@@ -16,7 +16,7 @@ from logstore.test_concurrent_writes import WAIT_S, command, numbers, open_log
 from transport.pki import LOCAL, authority, client
 
 from marble._core.apply import Applier
-from marble._core.node import Replicators, split_packets
+from marble._core.node import Channel, Replicators, split_packets
 from marble._core.raft import build_entries, entry_span, pack_entries
 from marble.commands.certs import issue
 from marble.raft.config import RaftConfig
@@ -116,3 +116,18 @@ def test_nothing_passes_what_the_engine_has_to_see(follower: Follower) -> None:
     appends = [append(0, 1), append(1, 1), append(0, 2, term=2), append(0, 2), append(1, 2)]
     assert sorted(answers_to(follower, appends)) == [(0, 1), (1, 1), (1, 2)]
     assert follower.left == [(0, 2), (0, 2)]
+
+
+def test_a_snapshot_is_not_acknowledged_on_the_stream_of_the_previous_leader(follower: Follower) -> None:
+    replicator, on_stream = follower.replicators.get(0), []
+    head = dict.fromkeys(("group", "flags", "priority", "log_index", "log_term", "commit", "reject_hint", "context"), 0)
+    stream = Channel(lambda head, rows: on_stream.append(head))
+    assert follower.replicators.deliver(1, head | {"kind": MessageKind.APPEND_ENTRIES, "term": 1}, None, stream)
+    on_stream.clear()
+    replicator.follow(2, 3)
+    replicator.term_persisted(2)
+    replicator.on_snapshot(9, 2)
+    replicator.log.snapshot_persisted(9)
+    follower.replicators.flush([replicator])
+    assert [fields[:4] for fields in replicator.take_messages()] == [(MessageKind.APPEND_ENTRIES_RESPONSE, 3, 2, 9)]
+    assert not on_stream

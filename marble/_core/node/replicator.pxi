@@ -240,6 +240,11 @@ cdef class Replicator(Replication):
                 self.read_channels.erase(sender)
         self.handle_python(message, &entries)
 
+    def on_snapshot(self, uint64_t index, uint64_t term):
+        with self.log.lock:
+            self.ack_channel.reset()  # Snapshots come on the link. The last append may have been a previous leader's.
+        return Replication.on_snapshot(self, index, term)
+
     # Requests.
 
     def take_queued(self):
