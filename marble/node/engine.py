@@ -168,9 +168,8 @@ class Engine:
             self._inbox.reminded = self._look
         self._offering: set[int] = set()
         self._unsynced: list[Write] = []
-        self._purge = False
-        self._tell_log = False
-        """Whether the log is to record commit indexes, and to index what the replicators have written."""
+        self._purge = self._tell_log = False
+        """The latter: whether the log is to record commit indexes, and to index what the replicators have written."""
         self._owing: set[int] = set()
         """Groups in which somebody waits."""
         self._last_work: list[tuple[Callable[[], bool], threading.Event]] = []

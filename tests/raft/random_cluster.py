@@ -307,7 +307,9 @@ class RandomCluster:
             if message.entries is not None:
                 for offset, term in enumerate(message.entries.terms()):
                     payloads.append(node.payloads[message.entries.first + offset, term])
-                    if node.raft.role is Role.LEADER and node.raft.term == message.term:
+                    # `driven.Raft` builds appends before the Ready, so a purge may come between.
+                    is_purged = message.entries.first + offset < node.raft.log.first_index
+                    if node.raft.role is Role.LEADER and node.raft.term == message.term and not is_purged:
                         sent, held = term, node.raft.log.term_at(message.entries.first + offset)
                         if sent != held:
                             raise Violation(f"{message} names entries that node {node.id} no longer has")
