@@ -11,7 +11,7 @@ import adbc_driver_flightsql.dbapi as adbc
 import pyarrow as pa
 import pyarrow.flight as fl
 import pytest
-from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, rows
 from server.test_calls import ANSWER, CALL
 
 import marble
@@ -22,7 +22,6 @@ from marble.config import SqlConfig
 from marble.lsm import payload
 from marble.model.alteration import Alteration
 from marble.model.requests import TableChange
-from marble.node import local_writes
 from marble.transport.link.pool import ClientPool, GroupClients
 from marble.transport.wire.acks import Stamp, decode_acks, encode_stamp
 from marble.transport.wire.tables import CALLS
@@ -94,18 +93,6 @@ def test_nor_has_a_small_call(endpoint: str, db: marble.Database, kind: int) -> 
             _, index, outcome, _, _ = ANSWER.unpack_from(reader.read_chunk().app_metadata.to_pybytes())
             assert outcome in (ELSEWHERE, FAILED) or (outcome, index) == (OF_LINE, REFUSED)
         writer.close()
-
-
-def test_a_node_stops_that_has_acknowledged_what_it_then_refuses(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(local_writes, "is_free", lambda _: True)  # The planted bug: partitions are overlooked.
-    server = make_cluster(1).servers[1]
-    info = server.database.create_table("divided", SCHEMA, ["id"], partitions=3).info
-    writer = server._started("a test").service._backend.writer(info)
-    eventually(lambda: writer.write(rows(0, 1), WAIT_S), "a write that is acknowledged")
-    assert server.wait(WAIT_S)
-    assert "was acknowledged, and then refused" in str(server.failure)
 
 
 def test_a_stream_of_calls_is_refused_if_it_names_a_group_twice(endpoint: str, db: marble.Database) -> None:

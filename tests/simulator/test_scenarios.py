@@ -26,7 +26,7 @@ FAULT = {
 }
 """What each must have done at least once."""
 
-SEEDS = range(1, 4)
+SEEDS = range(1, 6)
 STEPS = 1500
 
 
