@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 from nested_columns import some_column, some_field
 
-from marble._core.plain import checked_table, plain_keys
+from marble._core.plain import checked_keys, checked_table
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.model.schema import TableInfo, check_rows, check_table
@@ -56,6 +56,6 @@ def test_a_float_is_a_key_if_it_has_an_order(type_: pa.DataType, key: float | No
         plain.rows_of(rows),
         plain.rows_of({"value": nan, "at": key, "id": 1}),
         plain.keys_of([(1, 1.0), (1, key)]),
-        plain_keys(table).rows_of(rows.select(["id", "at"])),
+        checked_keys(table).rows_of(rows.select(["id", "at"])),
     ]
     assert [each is not None for each in taken] == [fits] * 4
