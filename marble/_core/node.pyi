@@ -307,7 +307,7 @@ class ClientCalls:
         """It is not, or nobody knows: `why` is an ack (`marble.transport.wire.acks`). Any thread."""
 
     def stop(self) -> None:
-        """The client is to begin anew. Any thread."""
+        """Ask the client to reconnect. Any thread."""
 
 def join_packets(packets: Sequence[pa.Buffer]) -> pa.Buffer:
     """One message of several packets, as peers are sent them."""

@@ -67,7 +67,7 @@ class PartitionSubscriptions:
     def wait(self, wake: Wake | None = None) -> bool:
         """Block until there is something to `take`. With `wake`, return False instead and call it then. An interrupt loses nothing."""
         if os.getpid() != self._process:
-            raise UsageError("these changes were begun before a fork and are the parent's: follow them anew")
+            raise UsageError("these changes were begun before a fork and are the parent's: subscribe again")
         if wake is not None and not self.ready:
             self._wake[:] = [wake]
             if self._ready.empty():

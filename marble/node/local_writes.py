@@ -127,7 +127,7 @@ class LocalTransactions:
         self._known: dict[int, _Known] = {}
 
     def make(self, changes: Sequence[TableChange], timeout_s: float) -> Future[int] | None:
-        """The finished future of their index. None: they must go another way."""
+        """The finished future of their index. None: nothing was written; use the general path."""
         if len(self._known) >= KNOWN_MAX:
             self._known = {}
         parts = []
