@@ -31,7 +31,7 @@ from marble.lsm.compaction import CompactionPolicy
 from marble.lsm.files import CACHE_BYTES_MAX, TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.node.node import GROUP, Node
 from marble.node.options import NodeOptions
 from marble.runtime.env import SystemFiles
@@ -76,7 +76,7 @@ class Marble:
         self.machine = machine
         self.node = Node(options, files, {GROUP: machine})
         self.node.start()
-        self.database = Database(LocalBackend(self.node, machine))
+        self.database = Database(LocalReplica(self.node, machine))
         self.table = self.database.create_table("t", SCHEMA, ["k"], exist_ok=True)
 
     def other(self, form: Form) -> Marble:

@@ -1,150 +1,24 @@
-"""The client's end of write streams and request streams."""
+"""The client's end of request streams."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Literal, Self, final
+from typing import Any, Literal, Protocol, Self, final, type_check_only
 
 import pyarrow as pa
 import pyarrow.flight as fl
 
-from marble._core.rows import PlainTable
-from marble.model.schema import TableInfo
+from marble._core.router import Entry
+from marble.errors import MarbleError
 
-# client/pipeline.pxi
+@type_check_only
+class Failures(Protocol):
+    """Decides what the changes on a stream are told when they fail."""
 
-FLIGHT_ERRORS: tuple[type[fl.FlightError], ...]
-"""By the codes of Flight's statuses."""
+    def refused(self, stream: CallStream, error: MarbleError) -> MarbleError:
+        """The answer to a change that the node has failed with `error`."""
 
-def any_pending() -> bool:
-    """False if `Pipeline.pending` is empty for all of this process."""
-
-@final
-class Message:
-    """One batch on its way, of one write or of several that share its fate.
-
-    - ``session``, ``sequence``: its stamp; a ``sequence`` of 0 says that it has none yet.
-    - ``open``: some attempt under its stamp may have taken effect, or may do so still.
-    - ``deadline``: when its first write must have an answer, by the monotonic clock.
-    """
-
-    @property
-    def session(self) -> int: ...
-    @property
-    def sequence(self) -> int: ...
-    @property
-    def deadline(self) -> float: ...
-    open: bool
-    def renumber(self) -> None:
-        """No attempt under its stamp was carried out, so that it may have another."""
-
-@final
-class Pipeline:
-    """Writes of many callers on one stream at a time. `next` and all below it belong to the stream's own thread.
-
-    `at_end` is called, on any thread, when a stream of others takes its writes no more; `start`, before a write that needs that
-    thread; `wake`, after one that has come while it `sleeps`, when the thread may be about to end. `timeout_s` and `table`: as of
-    `marble.transport.stream.writes.WriteStream`.
-    """
-
-    def __new__(
-        cls,
-        timeout_s: float,
-        at_end: Callable[[], None],
-        start: Callable[[], None],
-        wake: Callable[[], None],
-        table: PlainTable | None = None,
-    ) -> Self: ...
-    def write(self, batch: pa.RecordBatch, patience_s: float) -> int:
-        """Write `batch` and return its index. Waits while too much is in flight.
-
-        Raises what it ended with, UnavailableError if there is no room in time, UsageError after `close`, or
-        OutcomeUnknownError after `patience_s` seconds.
-        """
-
-    def write_async(self, batch: pa.RecordBatch) -> Future[int]:
-        """Write `batch`; the future gets its index. Raises as `write` does if there is no room."""
-
-    def write_plain(self, table: PlainTable, batch: pa.RecordBatch, patience_s: float) -> int:
-        """As `write`, of a batch that nobody has looked at. 0: it is large, or not right for `table` as it is."""
-
-    def write_plain_async(self, table: PlainTable, batch: object) -> Future[int] | None:
-        """As `write_async`, with None where `write_plain` returns 0."""
-
-    def pending(self) -> list[Future[int]]:
-        """What `write_async` returned and has not ended yet, oldest first."""
-
-    def close(self, abort: bool = False) -> None:
-        """Take no more; what waits still goes out, unless `abort`."""
-
-    def cancel(self) -> None:
-        """Break the stream that is open, if there is one."""
-
-    @property
-    def aborted(self) -> bool:
-        """Whether `close` was told so."""
-
-    def owed(self) -> tuple[float, float, int] | None:
-        """Of an open stream that owes answers: the first deadline, when the last answer came, and bytes without one. Else None."""
-
-    def next(self) -> Literal["open", "ended", "closed", "rests"]:
-        """Answer writes until there is something else to do: "open" a stream, settle one that has "ended", or all is "closed"; or nothing,
-        as it "rests": on a stream of others, or without writes.
-        """
-
-    @property
-    def rests(self) -> bool:
-        """Whether others read its answers, and a thread of its own has nothing to do until its line ends."""
-
-    @property
-    def sleeps(self) -> bool:
-        """Whether no write has come since `fall_asleep`."""
-
-    def fall_asleep(self, leave_line: bool = False) -> bool:
-        """Whether it has nothing to do and no line, or has left it. Then it `sleeps` until the next write."""
-
-    def attach(
-        self, writer: fl.FlightStreamWriter, reader: fl.FlightStreamReader, session: int, sequence: int, gather_max: int
-    ) -> None:
-        """Use this stream from now on, in which `sequence` is the last number that `session` has given.
-
-        Small writes are gathered into batches of at most `gather_max` bytes; 0: none are.
-        """
-
-    @property
-    def refused(self) -> bool:
-        """Whether the last stream was a shared one that refused what it had not answered: nothing of that was done."""
-
-    def renew(self) -> None:
-        """End a stream that is not shared when it has answered all, so that another one is opened. Any thread."""
-
-    def detach(self) -> tuple[list[Message], bytes | None, Exception | None, int]:
-        """Use the stream no more.
-
-        Returns
-        -------
-        tuple
-            What it owes, in order; an answer that was no plain one; what broke the stream; the last number that was given.
-        """
-
-    def put_back(self, messages: Iterable[Message]) -> None:
-        """Send these first in the next stream, in order, as they were."""
-
-    def take_waiting(self) -> list[Message]:
-        """Everything that waits for a stream, in order."""
-
-    def first_deadline(self) -> float:
-        """When the first of what waits for a stream must have its answer."""
-
-    def succeed(self, message: Message, index: int) -> None:
-        """`message` was written at `index`."""
-
-    def fail(self, message: Message, error: Exception) -> None:
-        """`message` ends with `error`."""
-
-    def pause(self, seconds: float) -> None:
-        """Wait before a stream is opened again."""
-
-# client/calls.pxi
+    def lost(self, entries: list[Entry], broken: Exception | None) -> list[MarbleError]:
+        """The answers to `entries`, which were sent on a stream that has ended."""
 
 @final
 class CallTable:
@@ -170,7 +44,7 @@ class CallStream:
 
     ended: bool
 
-    def __new__(cls, writer: fl.FlightStreamWriter, reader: fl.FlightStreamReader) -> Self: ...
+    def __new__(cls, writer: fl.FlightStreamWriter, reader: fl.FlightStreamReader, failures: Failures) -> Self: ...
     def get_row(
         self, table: CallTable, key: tuple[object, ...], patience_s: float
     ) -> dict[str, object] | Literal[False] | None:
@@ -201,21 +75,6 @@ class CallStream:
     def definition(self, group: int, name: bytes, local: bool, patience_s: float) -> bytes | None:
         """The table of this name, as the action ``tables`` tells it, or without a name the catalog's mark. None as `get_many`."""
 
-    def change(
-        self, kind: int, group: int, session: int, sequence: int, payload: pa.Buffer, first: bool, patience_s: float
-    ) -> tuple[int, int] | None:
-        """Have an entry of `kind` with this payload committed in `group`, under a stamp: its index, and of a lease its token.
-
-        `first`: nobody was sent this stamp before. None: it is to be sent in another way, under the same stamp.
-
-        Raises what it answers, and OutcomeUnknownError if that does not come for so long.
-        """
-
-    def change_async(
-        self, kind: int, group: int, session: int, sequence: int, payload: pa.Buffer
-    ) -> Future[int] | None:
-        """The index that `change` gives for a new stamp, later, or its error; UnavailableError for its None. None if this has ended."""
-
     def await_lease(self, group: int, payload: bytes) -> Future[int] | None:
         """1 when a lease may be free, 0 when the time in `payload` is up, or an error as of `change_async`. None if this has ended."""
 
@@ -233,14 +92,6 @@ class CallStream:
     def get_many_async(self, table: CallTable, keys: pa.RecordBatch) -> Future[Any] | None:
         """What `get_many` gives, or False, later; None if this has ended. After `hold` it goes out with `release`."""
 
-    def attach(
-        self, pipeline: Pipeline, kind: int, group: int, table: int, session: int, sequence: int, gather_max: int
-    ) -> bool:
-        """Have `pipeline` send entries of `kind` about `table` of `group` here, as `Pipeline.attach` does. False if this has ended."""
-
-    def leave(self, line: int) -> None:
-        """Nobody writes on that line any more."""
-
     def hold(self) -> None:
         """Keep plain writes back until `release`, so that they go out together."""
 
@@ -248,7 +99,7 @@ class CallStream:
     def hear(self) -> bool:
         """Wait for answers, and tell who is owed them. False: the stream has ended."""
 
-    def end(self) -> None:
+    def end(self, broken: Exception | None = None) -> None:
         """Ask nothing here any more: what has no answer is asked for elsewhere."""
 
     def let_go(self) -> None:
@@ -261,41 +112,18 @@ class CallStream:
     def silent_s(self) -> float:
         """For how long answers have been owed, and none came."""
 
-# client/shortcuts.pxi
-
-def forget_choices() -> None:
-    """Have every shortcut of this process choose anew: a client is closed."""
-
-@final
-class ReadShortcut:
-    """A `marble.database.backend.InProcessBackend` for who reads one table again and again.
-
-    `choose` is given the table, the consistency and `patience_s`. It returns a place, whose ``table`` is a `CallTable`, and the stream,
-    if there is one. `refused` is given that place when a look-up got no answer within `patience_s` seconds.
-    """
-
-    def __new__(
-        cls,
-        choose: Callable[[TableInfo, str, float], tuple[Any, CallStream | None]],
-        refused: Callable[[Any], None],
-        patience_s: float,
-    ) -> Self: ...
-    def get_row(
-        self, table: TableInfo, names: tuple[str, ...], key: tuple[object, ...], consistency: str
-    ) -> dict[str, Any] | Literal[False] | None: ...
+    @property
+    def unanswered_bytes(self) -> int:
+        """Of the calls that have no answer, and may still be on their way."""
 
 @final
-class WriteShortcut:
-    """A `marble.database.backend.FirstWriter` of `table` in `database`.
+class RemoteLink:
+    """A `marble._core.router.Link` to `group` at the node of `stream`."""
 
-    `choose` returns the ``write_plain`` of a pipeline; None: there is no shortcut for now.
-    """
-
-    def __new__(
-        cls,
-        choose: Callable[[], Callable[[PlainTable, pa.RecordBatch, float], int] | None],
-        table: PlainTable,
-        database: object,
-        patience_s: float,
-    ) -> Self: ...
-    def write(self, data: object) -> int: ...
+    def __new__(cls, stream: CallStream, group: int, ordered: bool) -> Self: ...
+    @property
+    def stream(self) -> CallStream: ...
+    def send(
+        self, entry: Entry, kind: int, table_id: int, session: int, sequence: int, data: pa.RecordBatch | pa.Buffer
+    ) -> Exception | None: ...
+    def flush(self, mode: int) -> None: ...

@@ -10,6 +10,7 @@ from marble._core.apply import Applier
 from marble._core.lsm import Reader
 from marble._core.raft import FrameAppender, Proposal
 from marble._core.replication import Replication
+from marble._core.router import Entry
 from marble._core.rows import PlainTable
 from marble.model.machine import Result
 
@@ -42,10 +43,10 @@ class Owner(Protocol):
 class WritesOwner(Protocol):
     """What `ClientWrites` asks of Python."""
 
-    def open_line(self, group: int, table: int, kind: int) -> tuple[Replicator, int, PlainTable] | None:
+    def find_target(self, group: int, table: int, kind: int) -> tuple[Replicator, int, PlainTable] | None:
         """The group, its catalog version, and the table as of that. None if the client may not write there, or it is not here."""
 
-    def check_call(self, kind: int, group: int, body: pa.Buffer) -> tuple[Replicator, pa.Buffer]:
+    def check_call(self, kind: int, group: int, table: int, body: pa.Buffer) -> tuple[Replicator, pa.Buffer]:
         """Check a call and the client's rights, and return its payload. What it raises is the answer."""
 
     def explain(self, error: Exception) -> bytes:
@@ -75,10 +76,13 @@ class QueuedWrite:
         """The only term in which it may enter the log."""
 
     @property
-    def is_ordered(self) -> bool: ...
+    def is_of_line(self) -> bool: ...
     @property
     def follows_refusal(self) -> bool:
         """Whether an earlier write of its ordered stream has failed."""
+
+    def skip(self) -> None:
+        """Refuse it because it `follows_refusal`."""
 
     def set_exception(self, error: BaseException) -> None:
         """Refuse it."""
@@ -237,15 +241,35 @@ class LogWrite:
     def run(self) -> bool: ...
     def finish(self) -> None: ...
 
-def write_local(
-    entries: Iterable[tuple[Replicator, Sequence[tuple[PlainTable, pa.RecordBatch]]]],
-    entry_bytes_max: int,
-    timeout_s: float,
-) -> list[int | Exception | None]:
-    """Submit one entry to each group, with its changes to tables, and wait for the replies.
+@final
+class LocalConnection:
+    """A router's connection to this node. `too_large` makes the error for an entry's size and the limit."""
 
-    Returns for each its index or its error; None if its rows are invalid or too large, and nothing was submitted.
+    def __new__(cls, host: Replicators, entry_bytes_max: int, too_large: Callable[[int, int], Exception]) -> Self: ...
+    def serve(self) -> None:
+        """Deliver replies on this thread until `close`."""
+
+    def close(self) -> None: ...
+
+@final
+class LocalLink:
+    """A `marble._core.router.Link` to a group of this node. Entries enter the log only in `term`; 0: in any.
+
+    `check` gets a table id and a number of rows. It raises their refusal, or returns the most rows of one write.
     """
+
+    def __new__(
+        cls,
+        connection: LocalConnection,
+        replicator: Replicator,
+        term: int,
+        ordered: bool,
+        check: Callable[[int, int], int],
+    ) -> Self: ...
+    def send(
+        self, entry: Entry, kind: int, table_id: int, session: int, sequence: int, data: pa.RecordBatch | pa.Buffer
+    ) -> Exception | None: ...
+    def flush(self, mode: int) -> None: ...
 
 def confirm(replicators: Iterable[Replicator], timeout_s: float) -> list[int]:
     """Wait until a read of each group is confirmed and its index applied. Returns these indexes; 0 for a failed read."""

@@ -34,7 +34,8 @@ from marble._core.replication cimport (
 from marble._core.rows cimport CPlainTable, PlainTable
 from marble._core.threads cimport Reminder
 
-from marble.errors import OutcomeUnknownError, ProtocolError, UnavailableError
+from marble._core.router import Resend, flush_answered
+from marble.errors import MarbleError, OutcomeUnknownError, ProtocolError, UnavailableError
 
 import_pyarrow()
 
@@ -44,6 +45,7 @@ include "node/requests.pxi"
 include "node/replicator.pxi"
 include "node/flush.pxi"
 include "node/replicators.pxi"
-include "node/local_requests.pxi"
+include "node/local_reads.pxi"
+include "node/local_connection.pxi"
 include "node/client_writes.pxi"
 include "node/client_streams.pxi"

@@ -20,11 +20,6 @@ def is_free(table: TableInfo) -> bool:
     return not table.held and table.partitioning is None and table.promised is None
 
 
-def free_table(table: TableInfo) -> PlainTable | None:
-    """As `checked_table`, for writes that are to share an entry: of rows that are in their partition, and that nobody holds."""
-    return None if table.options.merge or table.promised is not None else checked_table(table)
-
-
 def checked_table(table: TableInfo, present: TableInfo | None = None) -> PlainTable:
     """What kernels must know of `table`. `present`: the table's schema version now, which may be a later one."""
     key = [table.schema.get_field_index(name) for name in table.key]

@@ -3,7 +3,6 @@
 Rule 1: whoever ends a future, on whatever thread, only puts it down here, and wakes the loop unless it was woken already: one wake-up
 brings all answers that have come by then.
 Rule 2: look-ups of one turn of the loop are asked for together: what each would cost by itself is more than all the rest of it.
-Rule 3: a write keeps its room in the window until it has ended, also when nobody waits for it any more.
 """
 
 from __future__ import annotations
@@ -14,17 +13,15 @@ import functools
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from itertools import takewhile
 from typing import Any, Final, Literal
 
-from marble.aio.order import WriteOrder
+from marble._core.router import Pending
 from marble.aio.patience import Patience
-from marble.aio.window import Window
-from marble.database.backend import AskedKeys
-from marble.database.window import undecided
 from marble.errors import UnavailableError, UsageError
+from marble.router.connections import AskedKeys
 
 READ_PATIENCE_S: Final = 2.0
 """After so long, or half of its time, a look-up is asked for on a thread, which tries other nodes, and ends in the time of a call."""
@@ -38,10 +35,7 @@ Ask = Callable[[list[tuple[object, ...]], float], AskedKeys]
 Ways = tuple[Ask, ...]
 """What one leaves without an answer, or is late with, goes the next. The last one keeps their time by itself."""
 
-Room = tuple[Window, int]
-"""Where a write has taken how many bytes."""
-
-GivenUp = Callable[[Future[Any]], object]
+GivenUp = Callable[[Any], object]
 """Hears of a source for which nobody waits any more, perhaps twice."""
 
 _ENDED: Final[Future[None]] = Future()
@@ -55,7 +49,7 @@ class _Waiter[T](asyncio.Future[T]):
 
     __slots__ = ("given_up", "source")
     given_up: GivenUp
-    source: Future[Any]
+    source: object
 
     def cancel(self, msg: object = None) -> bool:
         self.given_up(self.source)
@@ -106,46 +100,28 @@ class Answers:
     ----------
     loop
         Whose they are.
-    window
-        Room for writes that this loop has under way into tables without partitions.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, patience: Patience) -> None:
         self.loop: Final = loop
         self._patience = patience
-        self.window: Final = Window()
-        self.order: Final = WriteOrder()
-        self._of_partitions = Window(counts=False)
-        self._windows: dict[Hashable, Window] = {None: self.window}
-        self._done: deque[tuple[Any, Future[Any], Room | None]] = deque()
+        self._done: deque[tuple[Any, Future[Any]]] = deque()
         self._gathered: dict[Ways, tuple[list[tuple[object, ...]], list[asyncio.Future[Any]]]] = {}
         self._woken = False
-        self._writes = _Deadlines(loop, lambda waiter: waiter.set_exception(undecided(patience.write_s)))
         self._reads = _Deadlines(loop, lambda waiter: waiter.set_result(False))
 
-    def window_of(self, subject: Hashable) -> Window:
-        """See `marble.aio.calls.Calls.about`."""
-        return self._windows.get(subject) or self._windows.setdefault(subject, Window(self._of_partitions))
-
-    def close_windows(self) -> None:
-        """Nobody is to wait for room any more."""
-        for window in (*self._windows.values(), self._of_partitions):
-            window.end(closed())
-
-    async def wait[T](self, source: Future[T], room: Room | None = None, given_up: GivenUp | None = None) -> T:
-        """The result of `source`, which goes on if this is cancelled; when it has ended it gives back its room, if it has some."""
+    async def wait[T](self, source: Future[T], given_up: GivenUp | None = None) -> T:
+        """The result of `source`, which goes on if this is cancelled."""
         waiter = self.loop.create_future() if given_up is None else self._waiter(source, given_up)
-        source.add_done_callback(functools.partial(self._put, waiter, room))
-        return await waiter
+        source.add_done_callback(functools.partial(self._put, waiter))
+        result: T = await waiter
+        return result
 
-    async def index(self, sent: Future[Any], room: Room, given_up: GivenUp, *, nested: bool) -> int:
-        """As `wait`, for a write that must be decided in time. `nested`: `sent` gives the write's own future."""
-        waiter: asyncio.Future[int] = self._writes.watch(self._waiter(sent, given_up), self._patience.write_s)
-        sent.add_done_callback(functools.partial(self._sent if nested else self._put, waiter, room))
-        try:
-            return await waiter
-        finally:
-            del self._writes.owed[waiter]
+    def done(self, change: Pending, given_up: GivenUp) -> asyncio.Future[None]:
+        """Ends when `change` is done."""
+        waiter = self._waiter(change, given_up)
+        change.then(lambda _: self._put(waiter, _ENDED))
+        return waiter
 
     async def rows(self, asked: Future[Any]) -> Any:
         """As `wait`, for a look-up. False if it is late: a node whose disk hangs still says that it is there."""
@@ -203,16 +179,16 @@ class Answers:
     def _expect(self, waiter: Any, asked: Future[Any], *, may_be_late: bool) -> None:
         if may_be_late:
             self._reads.watch(waiter, min(READ_PATIENCE_S, self._patience.timeout_s / 2))
-        asked.add_done_callback(functools.partial(self._put, waiter, None))
+        asked.add_done_callback(functools.partial(self._put, waiter))
 
-    def _waiter[T](self, source: Future[T], given_up: GivenUp) -> asyncio.Future[T]:
-        waiter: _Waiter[T] = _Waiter(loop=self.loop)
+    def _waiter(self, source: object, given_up: GivenUp) -> asyncio.Future[Any]:
+        waiter: _Waiter[Any] = _Waiter(loop=self.loop)
         waiter.source, waiter.given_up = source, given_up
         return waiter
 
     def wake(self, waiter: asyncio.Future[None]) -> None:
         """End `waiter` unless it has ended. On any thread. Many of these wake the loop once."""
-        self._put(waiter, None, _ENDED)
+        self._put(waiter, _ENDED)
 
     def tell(self, function: Callable[[], object]) -> None:
         """Have the loop call `function`. On any thread."""
@@ -224,17 +200,11 @@ class Answers:
 
     def end(self) -> None:
         """The database is closed: no timer is needed any more."""
-        self._writes.end()
         self._reads.end()
 
-    def _sent(self, waiter: asyncio.Future[int], room: Room, sent: Future[Any]) -> None:
-        """A shared thread has sent a write, or could not."""
-        failed = sent.cancelled() or sent.exception() is not None
-        (sent if failed else sent.result()).add_done_callback(functools.partial(self._put, waiter, room))
-
-    def _put(self, waiter: asyncio.Future[Any], room: Room | None, source: Future[Any]) -> None:
+    def _put(self, waiter: asyncio.Future[Any], source: Future[Any]) -> None:
         """`source` has ended. On any thread."""
-        self._done.append((waiter, source, room))
+        self._done.append((waiter, source))
         # Looked at only now, and taken back before the answers are taken: none stays behind.
         if not self._woken:
             self._woken = True
@@ -243,10 +213,7 @@ class Answers:
     def _deliver(self) -> None:
         self._woken = False
         while self._done:
-            waiter, source, room = self._done.popleft()
-            if room is not None:
-                window, nbytes = room
-                window.leave(nbytes)
+            waiter, source = self._done.popleft()
             error = closed() if source.cancelled() else source.exception()
             if error is not None:
                 self._patience.note(error)

@@ -4,8 +4,8 @@ Rule 1: what was cancelled does not take effect after a later change: that waits
 Rule 2: what may read for long has threads of its own, and ends soon when it is cancelled: it holds up no other call. So have
 look-ups, of which thousands may wait for one partition.
 Rule 3: calls may come from any loop, one after the other or on several threads. Each loop gets the answers to its own calls.
-Rule 4: calls about a table with partitions have threads and room of their own (`Calls.about`): one of these may be away for long.
-Rule 5: writes into a table that are one entry each are sent in the order of their calls.
+Rule 4: calls about a table with partitions have threads of their own (`Calls.about`): one of these may be away for long.
+Rule 5: changes that are one entry each go to the router in the order of their calls, and need no thread.
 """
 
 from __future__ import annotations
@@ -17,22 +17,17 @@ import functools
 import math
 import threading
 import time
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Generator, Hashable, Iterable
 from concurrent.futures import Future
 from typing import Any, Concatenate, Final
 
-from marble.aio.abandoned import Abandoned
-from marble.aio.answers import Answers, Room, closed
+from marble._core.router import Pending, Procedure, Sequencer
+from marble.aio.answers import Answers, closed
 from marble.aio.crews import Crews
-from marble.aio.finishing import Finishing
 from marble.aio.patience import Patience, call_before
-from marble.aio.window import Window
-from marble.database.backend import Backend, Begun
-from marble.database.window import told
-from marble.database.write_gathering import size_of
-from marble.errors import ConditionError, MarbleError, UnavailableError, UsageError
-from marble.model.requests import TableChange, TableCondition
+from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.model.schema import TableInfo
+from marble.router.router import Router
 from marble.runtime.deadlines import within
 from marble.runtime.errands import Errands
 from marble.runtime.pool import Pool
@@ -44,11 +39,8 @@ ENDINGS_S: Final = 10.0
 THREADS_END_S: Final = 1.0
 """How long a client's `close` waits for its threads. gRPC cannot break off a question to a silent node: such a one ends with that."""
 
-ALONE_AFTER: Final = 4
-"""So many writes in a row must have had no other beside them before the next goes the way of one that is alone."""
-
-ORDER_S: Final = 1.0
-"""For how long a write into a table with partitions holds up later ones: they may be for others than the one that it waits for."""
+COMMITS_MAX: Final = 16
+"""Of transactions over several partitions of the same tables at a time. More would only wait for each other's row locks."""
 
 THREADS: Final = 8
 """That the blocking calls about one subject share. Each waits for one answer; more would hardly bring more under one interpreter's lock."""
@@ -79,7 +71,9 @@ class Calls:
         self.patience: Final = Patience()
         self._latest = Answers(loop, self.patience)
         self._loops = [self._latest]
-        self._abandoned = Abandoned()
+        self._router: Router | None = None
+        self._sequencer = Sequencer(math.inf)
+        """Until `use`."""
         self._endings: dict[object, Callable[[], object]] = {}
         self._shared: dict[object, Any] = {}
         self._not_begun: dict[object, Future[Any]] = {}
@@ -87,8 +81,13 @@ class Calls:
         """One at most. Like all here it is changed in place, so that `about` shares it."""
         self._subject: Hashable = None
 
+    def use(self, router: Router) -> None:
+        """The database is open."""
+        self._router, self._sequencer = router, router.new_sequencer(by_key=False)
+        self.patience.timeout_s = router.timeout_s or math.inf
+
     def about(self, subject: Hashable) -> Calls:
-        """The same, for calls that have threads and room of their own; see `subject_of`."""
+        """The same, for calls that have threads of their own; see `subject_of`."""
         if subject == self._subject:
             return self
         calls = copy.copy(self)
@@ -192,7 +191,7 @@ class Calls:
 
         def give_up(_: object) -> None:
             if not source.cancel() and not stop():
-                self._abandoned.add(source)
+                self._sequencer.hold(_pending(source))
 
         try:
             return await self.here.wait(source, given_up=give_up)
@@ -202,69 +201,53 @@ class Calls:
 
     async def change[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """As `run`, for what changes something."""
-        return await self._change(self.queued(function, *args, **kwargs))
-
-    async def _change[T](self, queued: Callable[[], T]) -> T:
-        await self.settle()
-        return await self._end_of(self.submit(queued))
-
-    async def _end_of[T](self, source: Future[T], room: Room | None = None) -> T:
-        """As `wait`, for a change that a shared thread is to make. Cancelled before its turn, it is not made."""
-        return await self.here.wait(source, room, self._call_off)
+        queued = self.queued(function, *args, **kwargs)
+        await self.after_cancelled()
+        return await self.here.wait(self.submit(queued), self._call_off)
 
     def _call_off(self, source: Future[Any]) -> None:
         if not source.cancel():
-            self._abandoned.add(source)
+            self._sequencer.hold(_pending(source))
 
-    async def outcome[T](self, sent: Future[T]) -> T:
-        """As `wait`, for a change that was sent."""
-        return await self.here.wait(sent, given_up=self._abandoned.add)
+    async def send(self, make: Callable[[], Pending | None], nbytes: int) -> int:
+        """Start the change that `make` gives, and return its log index; 0 if it gives none. See Rule 5."""
+        self.check_open()
+        assert self._router is not None
+        self._router.check_accepting()
+        if nbytes > AT_ONCE_BYTES_MAX:
+            made = _pending(self.about("conversions").submit(self._limited, make))
+            self._sequencer.hold(made)  # Later changes must not pass it.
+            change: Pending | None = Procedure(_when_made(made))
+        else:
+            change = self._limited(make)
+        if change is None:
+            return 0
+        self._sequencer.submit(change, False)
+        await self.here.done(change, self._sequencer.hold)
+        if change.error is not None:
+            self.patience.note(change.error)
+        index: int = change.result()
+        return index
 
-    async def transact(
-        self, backend: Backend, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()
-    ) -> int:
-        """The index of `Backend.change`, without a thread where that can be. Errors come out as `told` says."""
-        begin = getattr(backend, "begin_change", None)  # To ask a protocol takes as long as all the rest.
-        size = sum(size_of(part.batch) for parts in (changes, conditions) for part in parts if part.batch is not None)
-        on_a_thread = self.queued(backend.change, changes, conditions)
-        try:
-            if begin is not None and size <= AT_ONCE_BYTES_MAX:
-                index = await self._begun(self.queued(begin, changes, conditions))
-                if index is not None:
-                    return index
-            return await self.outcome(await self._change(on_a_thread))
-        except ConditionError as failed:
-            raise told(failed, conditions) from None
-
-    async def _begun(self, begin: Callable[[], Begun | None]) -> int | None:
-        """The index of what `begin` sends from the loop's thread, when there is room; None if it sends nothing."""
-        await self.settle()
-        here = self.here
-        async with here.window_of(self._subject).transactions:
-            self.check_open()
-            begun = begin()
-            if begun is None:
-                return None
-            if begun.finish is None:
-                return await self.outcome(begun.answer)
-            finishing = Finishing(begun.answer, begun.finish, self.submit)
-            late = None if begun.patience_s is None else here.loop.call_later(begun.patience_s, finishing.go_on)
-            try:
-                return await self.outcome(finishing.outcome)
-            finally:
-                if late is not None and finishing.outcome.done():
-                    late.cancel()
+    def _limited(self, make: Callable[[], Pending | None]) -> Pending | None:
+        change = make()
+        if change is None or change.key is not None:
+            return change
+        commits = functools.partial(Sequencer, self.patience.timeout_s, by_key=False, running_max=COMMITS_MAX)
+        return self.share(("commits", self._subject), commits).through(change)
 
     @property
-    def is_settled(self) -> bool:
-        """Whether `settle` has nothing to look at."""
-        return not self._abandoned
+    def has_cancelled(self) -> bool:
+        """Whether `after_cancelled` would wait."""
+        return self._sequencer.is_held
 
-    async def settle(self) -> None:
-        """Wait until no change is at work of which nobody waits for the end."""
-        while (source := self._abandoned.latest()) is not None:
-            with contextlib.suppress(Exception):  # Nobody asks any more.
-                await self.wait(source)
+    async def after_cancelled(self) -> None:
+        """Wait until no change is in flight whose task was cancelled. See Rule 1."""
+        if self.has_cancelled:
+            self._sequencer.submit(turn := Pending(Pending.finish), False)
+            await self.here.done(turn, lambda _: None)
+            self.check_open()
+            turn.result()
 
     def share[T](self, place: object, make: Callable[[], T]) -> T:
         """What all have in common at `place`, which `make` makes for the first."""
@@ -279,70 +262,6 @@ class Calls:
     async def wait[T](self, source: Future[T]) -> T:
         """The result of `source`, which goes on if this is cancelled."""
         return await self.here.wait(source)
-
-    # -- writes ------------------------------------------------------------------------------------------------------
-
-    async def write(
-        self,
-        size: int,
-        send: Callable[[], Future[int] | None],
-        write_alone: Callable[[], int] | None = None,
-        table: Hashable = None,
-        version: tuple[int, Callable[[], object]] | None = None,
-    ) -> int:
-        """`send` a write of `size` bytes when there is room for it, and return its index; 0 if that sends nothing. See Rule 5.
-
-        `write_alone` does it on a thread, and is quicker while writes come one at a time. `version` is the write's schema
-        version, with a function that blocks until pending writes of other versions have ended: each has its own stream.
-        """
-        self.check_open()
-        came, take_turn, here = time.monotonic(), self.patience.take_turn, self.here
-        window, nested = here.window_of(self._subject), size > AT_ONCE_BYTES_MAX
-        window.alone = window.alone + 1 if window.is_empty else 0
-        alone = write_alone if window.alone > ALONE_AFTER else None
-        if window.is_empty:
-            window.versions.clear()
-        await window.enter(size)
-        try:
-            if self._abandoned or here.order.must_wait(table):
-                await self._turn_in(table)
-            self.check_open()
-            if version is not None and window.versions.setdefault(table, version[0]) != version[0]:
-                nested, send = True, functools.partial(_send_in_version, window, table, *version, send)
-            work: Callable[[], Any] = alone or send
-            sent: Future[Any] | None = self.submit(take_turn, came, work) if alone or nested else take_turn(came, send)
-        except BaseException:
-            window.leave(size)
-            raise
-        if sent is None:
-            window.leave(size)
-            return 0
-        if alone is not None:
-            let_go = self._hold(table)
-            try:
-                index: int = await self._end_of(sent, (window, size))
-                return index
-            finally:
-                let_go()
-        if nested:
-            let_go = self._hold(table)
-            sent.add_done_callback(lambda _: here.tell(let_go))
-        return await here.index(sent, (window, size), self._abandoned.add, nested=nested)
-
-    async def _turn_in(self, table: Hashable) -> None:
-        """Wait for earlier writes into `table` to be sent, and for Rule 1."""
-        order = self.here.order
-        if order.must_wait(table):
-            await order.wait(table)
-        if self._abandoned:
-            let_go = self._hold(table)
-            try:
-                await self.settle()
-            finally:
-                let_go()
-
-    def _hold(self, table: Hashable) -> Callable[[], None]:
-        return self.here.order.hold(table, None if self._subject is None else ORDER_S)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
@@ -373,16 +292,11 @@ class Calls:
                 lane = Pool("marble-aio-close")
                 self._closing.append((lane, lane.submit(functools.partial(self._end, last)), lane.submit(self._join)))
                 lane.end()
-                for each in self._loops:
-                    if each is here:
-                        each.close_windows()
-                    else:
-                        each.tell(each.close_windows)
             [(lane, ended, joined)] = self._closing
         with contextlib.suppress(Exception):  # That is told in the end.
             await here.wait(ended)
         # What was cancelled is not to take effect after the end.
-        is_patient = self.patience.timeout_s == math.inf or bool(self._abandoned)
+        is_patient = self.patience.timeout_s == math.inf or self.has_cancelled
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(None if is_patient else THREADS_END_S):
                 await here.wait(joined)
@@ -412,13 +326,24 @@ class Calls:
         self.lease_errands.join()
 
 
-def _send_in_version(
-    window: Window, table: Hashable, version: int, drain: Callable[[], object], send: Callable[[], Future[int] | None]
-) -> Future[int] | None:
-    """Runs on a thread, while later writes into `table` wait."""
-    drain()
-    window.versions[table] = version
-    return send()
+def _pending(job: Future[Any]) -> Pending:
+    """What a thread does, as the router waits for it."""
+    pending = Pending()
+
+    def finish(_: object) -> None:
+        error = closed() if job.cancelled() else job.exception()
+        pending.finish(None if error else job.result(), error)
+
+    job.add_done_callback(finish)
+    return pending
+
+
+def _when_made(made: Pending) -> Generator[Pending, None, int]:
+    if (change := made.result()) is None:
+        return 0
+    yield change
+    index: int = change.result()
+    return index
 
 
 def subject_of(tables: Iterable[TableInfo]) -> Hashable:

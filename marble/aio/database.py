@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from types import TracebackType
@@ -32,9 +31,8 @@ class Database:
 
     def __init__(self, plain: database.Database, calls: Calls | None = None) -> None:
         self._plain = plain
-        self._backend = plain._backend
         self._calls = Calls() if calls is None else calls
-        self._calls.patience.timeout_s = plain._partitions.timeout_s or math.inf
+        self._calls.use(plain._router)
 
     def __repr__(self) -> str:
         return repr(self._plain).replace("marble.Database", "marble.aio.Database", 1)
@@ -87,7 +85,7 @@ class Database:
         return self._table(await self._calls.run(self._plain.table, name))
 
     def _table(self, plain: database.Table) -> Table:
-        return Table(plain._backend, plain, self._calls)
+        return Table(plain, self._calls)
 
     tables = elsewhere(database.Database.tables)
     partitions = elsewhere(database.Database.partitions)
@@ -101,13 +99,13 @@ class Database:
     async def sql(self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None) -> pa.Table:
         """Run one SQL statement over the tables; see `marble.database.Database.sql`. Cancelled while it only reads, it ends at once."""
         stop, statement = Stop(), self._calls.queued(self._plain.sql, query, parameters)
-        if not self._calls.is_settled and not (isinstance(query, str) and await self._calls.run(is_query, query)):
-            await self._calls.settle()
+        if self._calls.has_cancelled and not (isinstance(query, str) and await self._calls.run(is_query, query)):
+            await self._calls.after_cancelled()
         return await self._calls.about("sql").run_long(stop.stop, stop.run, statement)
 
     def transaction(self) -> Transaction:
         """Several changes that take effect at one index, all or none: ``async with db.transaction() as t: t.write("state", rows)``."""
-        return Transaction(self._plain._partitions, self._calls, self._plain._table_of)
+        return Transaction(self._plain._router, self._calls, self._plain._table_of)
 
     def lease(
         self,

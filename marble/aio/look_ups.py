@@ -13,15 +13,14 @@ from marble import database
 from marble.aio.answers import Ways
 from marble.aio.calls import Calls
 from marble.database import Consistency
-from marble.database.backend import AskedKeys
+from marble.router.connections import AskedKeys
 
 
-def ways_to_rows(backend: Any, table: database.Table, calls: Calls, consistency: Consistency) -> Ways:
-    """Without a thread, if `backend` is a `marble.database.backend.AskingBackend`; and with one for all."""
+def ways_to_rows(table: database.Table, calls: Calls, consistency: Consistency) -> Ways:
+    """Without a thread at other nodes, and else with one thread for all."""
 
     def ask(keys: list[tuple[object, ...]], _: float) -> AskedKeys:
-        asked: AskedKeys = backend.ask_each(table.info, keys, consistency)
-        return asked
+        return table._route.ask_each(keys, consistency)
 
     def ask_on_a_thread(keys: list[tuple[object, ...]], came: float) -> AskedKeys:
         # In a list, values of several types may become others than each would alone.

@@ -1,4 +1,4 @@
-"""How long tasks wait for their turn: for a thread, or for room among what is under way.
+"""How long tasks wait for their turn at a thread.
 
 Rule 1: while calls are answered, a task waits for as long as it takes. A program may begin a million at once.
 Rule 2: once a call has got no answer, the time of all who wait counts from when they came. Else each would wait out those before it.
@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 
-from marble.database.window import answer_s
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError
 from marble.runtime.deadlines import CalledOff, within
 
@@ -27,11 +26,6 @@ class Patience:
     def brief_s(self) -> float:
         """So much sooner or later a call may end."""
         return self.timeout_s / 10
-
-    @property
-    def write_s(self) -> float:
-        """How long a write that was sent is waited for."""
-        return answer_s(None if self.timeout_s == math.inf else self.timeout_s)
 
     def note(self, error: BaseException | None) -> None:
         """A call has ended so. Comes before the next one has its turn."""

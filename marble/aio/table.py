@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import threading
 import time
@@ -14,24 +15,23 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble import database
+from marble._core.rows import copied
 from marble.aio.calls import AT_ONCE_BYTES_MAX, Calls, changed_elsewhere, subject_of
 from marble.aio.changes import Changes
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.look_ups import ways_to_rows
-from marble.database import Backend, Consistency
-from marble.database.arguments import absence, is_one_key, key_values, rows_for, sole_batch, without_uuids
-from marble.database.backend import AskingBackend, PromptBackend
+from marble.database import Consistency
+from marble.database.arguments import is_one_key, key_values, rows_for, sole_batch, without_uuids
 from marble.database.dataset import TableDataset
-from marble.database.entries import fits
-from marble.database.indexes import GroupIndexes
-from marble.database.single_rows import SingleRows
+from marble.database.entries import fits, size_of
 from marble.database.table import warn_beside
-from marble.database.write_gathering import size_of
-from marble.errors import UsageError
+from marble.database.window import told
+from marble.errors import ConditionError, MarbleError, UsageError
 from marble.model.batches import Batches
 from marble.model.metadata import annotate
-from marble.model.requests import ScanRequest, TableChange
+from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
+from marble.router.indexes import GroupIndexes
 from marble.runtime.deadlines import CalledOff
 from marble.types import EntryKind
 
@@ -48,14 +48,11 @@ _PLAIN_KEYS: Final = frozenset({int, str, bytes})
 class Table:
     """As `marble.database.Table`, which describes the arguments, the results and the errors."""
 
-    def __init__(self, backend: Backend, plain: database.Table, calls: Calls) -> None:
-        self._backend = backend
+    def __init__(self, plain: database.Table, calls: Calls) -> None:
+        self._router = plain._router
         self._plain = plain
         self._calls = calls.about(subject_of([plain.whole]))
-        self._identity = plain.whole.local, plain.whole.origin
-        self._prompt = backend if isinstance(backend, PromptBackend) else None
-        self._asking = backend if isinstance(backend, AskingBackend) else None
-        self._ways = {each: ways_to_rows(backend, plain, self._calls, each) for each in ("linearizable", "local")}
+        self._ways = {each: ways_to_rows(plain, self._calls, each) for each in ("linearizable", "local")}
 
     @property
     def info(self) -> TableInfo:
@@ -84,7 +81,7 @@ class Table:
     async def partition(self, number: int) -> Table:
         """One partition as a table of its own; see `marble.database.Table.partition`."""
         plain = await self._calls.run(self._plain.partition, number)
-        return Table(plain._backend, plain, self._calls)
+        return Table(plain, self._calls)
 
     def partition_of(self, values: object) -> int:
         """The number of the partition that has the rows with these values; see `marble.database.Table.partition_of`."""
@@ -100,40 +97,36 @@ class Table:
 
         Thousands of tasks can write at once: single batches that are under way together need no thread, and share syncs.
         """
-        warn_beside(self._backend, "write")
+        warn_beside(self._router, "write")
         return self._plain._marked(await self._write(data, if_absent))
 
     async def _write(self, data: object, if_absent: bool) -> int:
         data = awaited(data)
         if isinstance(data, dict | list):
-            info, plain = self._plain.plain
-            data = rows_for(info, data, plain)
-        batch = sole_batch(data)
-        if if_absent and batch is not None and size_of(batch) <= AT_ONCE_BYTES_MAX:
-            info = self.info
-            rows = self._plain._rows(info, batch)
-            # Its keys are in the entry once more.
-            if fits(rows, self._plain._entry_bytes_max, size_of(rows)):
-                change = TableChange(EntryKind.WRITE, info, rows)
-                return await self._calls.transact(self._backend, [change], [absence(info, rows)])
-        if if_absent or batch is None or not fits(batch, self._plain._entry_bytes_max):
-            return await self._send_many(functools.partial(self._plain._write_stream, data, if_absent))
-        alone = None if self._prompt is None else functools.partial(self._plain.write, batch)
-        send, version = functools.partial(self._plain._send_write, batch), (self.info.id, self._plain._keep_order)
-        return await self._calls.write(size_of(batch), send, alone, self._identity, version)
+            info, checked = self._plain.plain
+            data = rows_for(info, data, checked)
+        plain, batch, bytes_max = self._plain, sole_batch(data), self._router.entry_bytes_max
+        nbytes = 0 if batch is None else size_of(batch)
+        if batch is not None and not if_absent and fits(batch, bytes_max):
+            return await self._calls.send(functools.partial(plain._write_of, batch), nbytes)
+        if batch is not None and if_absent and nbytes <= AT_ONCE_BYTES_MAX:
+            rows = plain._rows(info := self.info, copied(batch))
+            if fits(rows, bytes_max, size_of(rows)):  # Its keys are in the entry once more.
+                changes, conditions = plain._if_absent(info, rows)
+                try:
+                    return await self._calls.send(lambda: self._router.change(changes, conditions), nbytes)
+                except ConditionError as failed:
+                    raise told(failed, conditions) from None
+        return await self._send_many(functools.partial(plain._write_stream, data, if_absent))
 
     async def delete(self, keys: object) -> int:
         """Delete the rows with these keys; see `marble.database.Table.delete`."""
-        warn_beside(self._backend, "delete")
-        send = getattr(self._plain._writer, "delete_async", None)  # A client has it, and a table with partitions.
-        if (send is not None or self._prompt is not None) and (_are_few(keys) or is_one_key(self.info, keys)):
-            keys = batch = self._plain._keys(keys)
-            size = size_of(batch)
-            small = size <= AT_ONCE_BYTES_MAX and fits(batch, self._plain._entry_bytes_max)
-            alone = None if self._prompt is None else functools.partial(self._plain.delete, batch)
-            if small and (index := await self._calls.write(size, lambda: send and send(batch), alone, self._identity)):
-                return index
-        return await self._calls.outcome(await self._send_many(functools.partial(self._plain._begin_delete, keys)))
+        warn_beside(self._router, "delete")
+        if _are_few(keys) or is_one_key(self.info, keys):
+            keys = batch = copied(self._plain._keys(keys))
+            if batch.num_rows and fits(batch, self._router.entry_bytes_max):
+                return await self._calls.send(lambda: self._plain._route.change_rows(EntryKind.DELETE, batch), 0)
+        return await self._send_many(functools.partial(self._plain._delete, keys))
 
     async def _send_many[T](self, send: Callable[[Callable[[], object]], T]) -> T:
         """Have `send` called with what it asks before each batch. Cancelled, it sends no more."""
@@ -151,8 +144,9 @@ class Table:
 
     async def delete_range(self, *, prefix: object = None, between: object = None) -> int:
         """Delete all rows whose keys lie in a range; see `marble.database.Table.delete_range`."""
-        warn_beside(self._backend, "delete_range")
-        return await self._calls.transact(self._backend, [self._plain._deletion(prefix, between)])
+        warn_beside(self._router, "delete_range")
+        deletion = self._plain._deletion(prefix, between)
+        return await self._calls.send(lambda: self._router.change([deletion]), 0)
 
     @overload
     async def get(
@@ -182,23 +176,27 @@ class Table:
     ) -> Any:
         """The row with this key, or None; see `marble.database.Table.get`. It answers at once where nothing has to be waited for."""
         read: Callable[..., Any] = self._plain.get
-        if self._prompt is not None and self._prompt.is_prompt(self.info, consistency):
+        route, begun = self._plain._route, time.monotonic()
+        is_known = self._is_known(consistency)
+        if is_known and route.is_prompt(consistency):
             return read(key, consistency=consistency, at_index=at_index, with_index=with_index)
-        asking, begun = self._asks(consistency, at_index), time.monotonic()
-        if asking is not None and with_index:
-            if found := await self._answer(asking.ask_rows(self.info, self._plain._keys([key]), consistency)):
+        if is_known and at_index is None and with_index:
+            if found := await self._answer(route.ask_rows(self._plain._keys([key]), consistency)):
                 return self._plain._row_in(found[0]), self._plain._marked(found[1])
-        elif asking is not None:
+        elif is_known and at_index is None:
             values = (key,) if type(key) in _PLAIN_KEYS else self._values_of(key)
-            if values is not None:
-                divided = self._plain._writer
-                row = divided.get_at_once(values, consistency) if type(divided) is SingleRows else False
-                if row is False:
-                    row = await self._calls.here.row(self._ways[consistency], values)
-                if row is not False:
-                    return row
+            if values is not None and (row := await self._row(values, consistency)) is not False:
+                return row
         again = functools.partial(read, key, consistency=consistency, at_index=at_index, with_index=with_index)
         return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
+
+    async def _row(self, key: tuple[object, ...], consistency: Consistency) -> Any:
+        """False: it must be looked up on a thread."""
+        route = self._plain._route
+        if self.partitions and route.is_prompt(consistency, key):
+            with contextlib.suppress(MarbleError, OverflowError, ValueError):  # Another node may answer, or say why.
+                return route.get_row(key, consistency)
+        return await self._calls.here.row(self._ways[consistency], key)
 
     def _values_of(self, key: object) -> tuple[object, ...] | None:
         values = key if type(key) is tuple else key_values(self.info, key) if type(key) is dict else (key,)
@@ -208,19 +206,18 @@ class Table:
         self, keys: object, *, consistency: Consistency = "linearizable", at_index: int | None = None
     ) -> pa.RecordBatch:
         """The rows with these keys, all of one state of the table; see `marble.database.Table.get_many`."""
-        asking, begun = self._asks(consistency, at_index), time.monotonic()
-        if asking is not None and _are_few(keys):
+        begun = time.monotonic()
+        if self._is_known(consistency) and at_index is None and _are_few(keys):
             keys = wanted = self._plain._many_keys(keys)
-            if found := await self._answer(asking.ask_rows(self.info, wanted, consistency)):
+            if found := await self._answer(self._plain._route.ask_rows(wanted, consistency)):
                 return annotate(found[0], self.info.options.metadata)
         again = functools.partial(self._plain.get_many, keys, consistency=consistency, at_index=at_index)
         return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
 
-    def _asks(self, consistency: Consistency, at_index: int | None) -> AskingBackend | None:
-        """Who takes such a look-up without a thread."""
+    def _is_known(self, consistency: Consistency) -> bool:
+        """False: the blocking call is to say what is wrong."""
         self._calls.check_open()
-        known = isinstance(consistency, str) and consistency in self._ways
-        return self._asking if at_index is None and known else None
+        return isinstance(consistency, str) and consistency in self._ways
 
     async def _answer(self, asked: Future[Any] | None) -> tuple[pa.RecordBatch, int] | Literal[False]:
         return False if asked is None else await self._calls.here.rows(asked)
@@ -331,7 +328,7 @@ class _Reading(database.Scan):
     """One use of `scan`, which can be ended between two batches."""
 
     def __init__(self, scan: database.Scan) -> None:
-        super().__init__(scan._backend, scan._table, scan.schema, scan._request)
+        super().__init__(scan._route, scan.schema, scan._request, scan._may_break)
         self._scan = scan
         self._stopped = False
 

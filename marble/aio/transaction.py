@@ -13,10 +13,11 @@ from marble.aio.calls import Calls, subject_of
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.lease import Lease
 from marble.aio.table import Table
-from marble.database import Backend
+from marble.database.entries import size_of
 from marble.errors import ConditionError, UsageError
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
+from marble.router.router import Router
 
 
 class _Collected(database.Transaction):
@@ -37,13 +38,13 @@ class Transaction(AsyncOnly):
     """
 
     def __init__(
-        self, backend: Backend, calls: Calls, table_of: Callable[[TableInfo], database.Table] | None = None
+        self, router: Router, calls: Calls, table_of: Callable[[TableInfo], database.Table] | None = None
     ) -> None:
-        self._backend = backend
+        self._router = router
         self._calls = calls
         self._tables: Sequence[TableInfo] = ()
-        self._table_of = table_of or partial(database.Table, backend)
-        self._collected = _Collected(backend, self._find)
+        self._table_of = table_of or partial(database.Table, router)
+        self._collected = _Collected(router, self._find)
         self.index: int | None = None
 
     def require(
@@ -93,7 +94,7 @@ class Transaction(AsyncOnly):
 
     async def __aenter__(self) -> Transaction:
         """Names mean the tables that there are now: looking them up later would make the loop wait."""
-        self._tables = await self._calls.run_for_all(self._backend.tables)
+        self._tables = await self._calls.run_for_all(self._router.tables)
         self._collected.__enter__()
         return self
 
@@ -103,12 +104,13 @@ class Transaction(AsyncOnly):
         self._collected._leave()
         changes, conditions = self._collected.take()
         if error is None and (changes or conditions):
-            calls = self._calls.about(subject_of(part.table for parts in (changes, conditions) for part in parts))
+            parts: list[TableChange | TableCondition] = [*changes, *conditions]
+            calls = self._calls.about(subject_of(part.table for part in parts))
+            nbytes = sum(size_of(part.batch) for part in parts if part.batch is not None)
             try:
-                self.index = await calls.transact(self._backend, changes, conditions)
+                self.index = await calls.send(partial(self._collected._change, changes), nbytes)
             except ConditionError as failed:
-                self._collected._renumber(failed)
-                raise
+                raise self._collected._explained(failed) from None
 
 
 def _plain(table: Table | str) -> database.Table | str:

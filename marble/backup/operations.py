@@ -37,7 +37,7 @@ from marble.backup.past import PartitionsMissingError, shown
 from marble.backup.repository import Backup, Repository, is_repository
 from marble.backup.survivors import Copy, copy_of, remains_of
 from marble.backup.verify import Verified, verify
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.client.leader_client import BRIEF
 from marble.config import parse_url
 from marble.errors import ProtocolError, UnavailableError, UsageError
@@ -141,7 +141,7 @@ def _opened(
         yield _Stopped(files)
         return
     endpoints = parse_url(url)
-    with contextlib.closing(RemoteBackend(endpoints, ClientOptions(credentials=credentials_for(url)))) as backend:
+    with contextlib.closing(ClusterClient(endpoints, ClientOptions(credentials=credentials_for(url)))) as backend:
         _check_there(backend, endpoints)
         yield _Cluster(backend, endpoints, dropped=dropped, only=only)
 
@@ -317,7 +317,7 @@ def verify_directory(path: str | os.PathLike[str], progress: Progress | None = N
 class _Remote:
     """The first node of a URL that can make a backup; see `marble.backup.directories.Source`."""
 
-    def __init__(self, backend: RemoteBackend, endpoints: Sequence[str]) -> None:
+    def __init__(self, backend: ClusterClient, endpoints: Sequence[str]) -> None:
         self.name = endpoints[-1]
         self._backend = backend
         self._endpoints = endpoints
@@ -357,7 +357,7 @@ class _Remote:
             self._backend.ask_one(self.name, "end_backup", encode_json({"token": self._token}), PING_TIMEOUT_S)
 
 
-def _check_there(backend: RemoteBackend, endpoints: Sequence[str]) -> None:
+def _check_there(backend: ClusterClient, endpoints: Sequence[str]) -> None:
     """Raise UnavailableError, soon, if none of these nodes says that it is there."""
     for endpoint in endpoints[:-1]:
         with contextlib.suppress(UnavailableError):
@@ -369,7 +369,7 @@ def _check_there(backend: RemoteBackend, endpoints: Sequence[str]) -> None:
 class RemoteShare(_Remote):
     """Some groups of one node; see `marble.backup.cluster_backup.Share`."""
 
-    def __init__(self, backend: RemoteBackend, endpoint: str, groups: Sequence[int], *, confirmed: bool = True) -> None:
+    def __init__(self, backend: ClusterClient, endpoint: str, groups: Sequence[int], *, confirmed: bool = True) -> None:
         super().__init__(backend, (endpoint,))
         self.applied: dict[int, int] = {}
         self.lacking: dict[int, str] = {}
@@ -398,7 +398,7 @@ class _Cluster:
     """See `marble.backup.repository.Source`."""
 
     def __init__(
-        self, backend: RemoteBackend, endpoints: Sequence[str], *, dropped: bool = False, only: str | None = None
+        self, backend: ClusterClient, endpoints: Sequence[str], *, dropped: bool = False, only: str | None = None
     ) -> None:
         self._backend = backend
         self._endpoints = endpoints

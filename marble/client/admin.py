@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
 
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.config import parse_url
 from marble.errors import ProtocolError, UnavailableError, UsageError
 from marble.model.refusals import CANNOT_LEAD
@@ -58,7 +58,7 @@ class ClusterAdmin:
 
     def __init__(self, url: str, *, timeout_s: float = 30.0) -> None:
         self._given = parse_url(url)
-        self._backend = RemoteBackend(self._given, ClientOptions(timeout_s, credentials_for(url)))
+        self._backend = ClusterClient(self._given, ClientOptions(timeout_s, credentials_for(url)))
         self.given_up: list[str] = []
         """The partitions that the last change gave up, if it was forced."""
 

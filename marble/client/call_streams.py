@@ -1,8 +1,6 @@
-"""A client's streams of calls: one to each node, for all of its tables, their partitions, and whatever is asked or written there.
+"""A client's request streams: one to each node, for all groups.
 
-Rule 1: everything has another way: a node that refuses such a stream, or something on it, is asked by a call or a stream of its own.
-
-Threads: one for each stream, from its beginning to its end ("marble-calls-<endpoint>"), hears answers.
+Threads: one for each stream, from its beginning to its end ("marble-calls-<endpoint>"), receives answers.
 """
 
 from __future__ import annotations
@@ -18,15 +16,16 @@ from typing import Final
 import pyarrow.flight as fl
 
 from marble._core.client import CallStream
+from marble._core.router import Entry
 from marble._core.threads import acquired, between
-from marble.errors import MarbleError, OutcomeUnknownError, UnauthenticatedError, UnavailableError
+from marble.errors import ForbiddenError, MarbleError, OutcomeUnknownError, UnauthenticatedError, UnavailableError
 from marble.runtime import forks
 from marble.runtime.deadlines import left_s
 from marble.runtime.pool import Pool
-from marble.runtime.settling import tells_outcomes
 from marble.runtime.threads import Thread, alarm, are_greenlets
+from marble.transport.security.files import Credentials
 from marble.transport.wire.calls import call_options
-from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error
+from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_too_long
 from marble.transport.wire.tables import CALLS, CALLS_SCHEMA
 
 OPEN_TIMEOUT_S: Final = 5.0
@@ -55,20 +54,28 @@ class CallStreams:
     ----------
     client
         Gives the client of the node at an endpoint.
+    credentials
+        Gives the present ones. A stream keeps those with which it began.
     watch
         Called when a stream has begun: somebody is to look after `silent` ones from now on.
     """
 
-    def __init__(self, client: Callable[[str], fl.FlightClient], watch: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        client: Callable[[str], fl.FlightClient],
+        credentials: Callable[[], Credentials],
+        watch: Callable[[], None],
+    ) -> None:
         self._client = client
+        self._credentials = credentials
         self._watch = watch
         self._lock = threading.Lock()
         self._places: dict[str, _Place] = {}
         self._threads: list[threading.Thread] = []
         self._closed = False
         self.connecting = Pool("marble-changes-connect", CONNECTING_THREADS, AGAIN_S)
-        self.forsaken = False
-        """Whether the `Database` is gone that could close them. Its tables may be in use still."""
+        self.is_inherited = False
+        """Whether this is the copy in a forked child."""
         weakref.finalize(self, _cancel, self._places).atexit = False
 
     def at(self, endpoint: str, connected: bool = False) -> CallStream | None:
@@ -96,49 +103,64 @@ class CallStreams:
         ]
 
     def _begun(self, endpoint: str) -> CallStream | None:
+        place = self._places.get(endpoint)
+        if are_greenlets() or (place is not None and time.monotonic() < place.without_until):
+            return None
+        try:
+            return self.open(endpoint, patient=False)
+        except MarbleError as error:
+            _log.debug("%s takes no request stream: %s", endpoint, error)
+            return None
+
+    def open(self, endpoint: str, *, patient: bool = True) -> CallStream:
+        """The stream to the node at `endpoint`. Raises why there is none. Unless `patient`, a recent failure counts."""
         with self._lock:
-            place = self._places.setdefault(endpoint, _Place())
+            place = self._places.setdefault(endpoint, _Place(self._credentials))
         with acquired(place.lock, left_s(OPEN_TIMEOUT_S)) as held:
-            if not held or self._closed or time.monotonic() < place.without_until:
-                return None
-            if place.stream is None or place.stream.ended:
-                place.stream, without_s = self._open(endpoint)
-                place.without_until = time.monotonic() + without_s
+            if held and place.stream is not None and not place.stream.ended:
+                return place.stream
+            if not held or self._closed or (not patient and time.monotonic() < place.without_until):
+                raise UnavailableError(f"{endpoint}: no request stream was opened in time")
+            try:
+                place.stream = self._open(endpoint, place)
+            except MarbleError as error:
+                passes = isinstance(error, UnavailableError | OutcomeUnknownError | UnauthenticatedError)
+                place.without_until = time.monotonic() + (AGAIN_S if passes else WITHOUT_S)
+                raise
+            place.without_until = 0.0
             return place.stream
 
-    def _open(self, endpoint: str) -> tuple[CallStream | None, float]:
-        """A new stream, or for how long to do without."""
-        if are_greenlets():
-            return None, WITHOUT_S
+    def _open(self, endpoint: str, place: _Place) -> CallStream:
+        place.failures.began_with = _identity(self._credentials())
         try:
             descriptor = fl.FlightDescriptor.for_path(*CALLS)
             writer, reader = self._client(endpoint).do_exchange(descriptor, call_options(None))
-        except (MarbleError, *STREAM_ERRORS) as error:
-            _log.debug("%s cannot be reached for a stream: %s", endpoint, from_flight_error(error))
-            return None, AGAIN_S
+        except STREAM_ERRORS as error:
+            raise from_flight_error(error, peer=endpoint) from None
         try:
             with alarm(f"marble-calls-alarm-{endpoint}", left_s(OPEN_TIMEOUT_S), reader.cancel):
-                writer.begin(CALLS_SCHEMA)
+                with contextlib.suppress(*STREAM_ERRORS):  # The reader learns why.
+                    writer.begin(CALLS_SCHEMA)
                 reader.read_chunk()
         except (StopIteration, *STREAM_ERRORS) as error:
-            _log.debug("%s takes no stream that many share: %s", endpoint, error)
             _end(writer, reader)
-            passes = isinstance(from_flight_error(error), UnavailableError | OutcomeUnknownError | UnauthenticatedError)
-            return None, AGAIN_S if passes else WITHOUT_S
+            if isinstance(error, StopIteration):
+                raise UnavailableError(f"{endpoint}: the node ended the stream") from None
+            raise from_flight_error(error, peer=endpoint) from None
         try:
-            stream = CallStream(writer, reader)
+            stream = CallStream(writer, reader, place.failures)
             thread = Thread(f"marble-calls-{endpoint}", lambda: _hear(stream, writer, reader))
             thread.start()
             with self._lock:
                 self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
             self._watch()
         except BaseException:
-            reader.cancel()  # Nobody else knows of it.
+            reader.cancel()  # No other thread knows of it.
             raise
-        return stream, 0.0
+        return stream
 
     def together(self) -> between:
-        """What is written in here goes out with its end, as few messages."""
+        """Reads that are asked for in here go out at its end, in few messages."""
         streams = [stream for place in [*self._places.values()] if (stream := place.stream) is not None]
         return between([stream.hold for stream in streams], [stream.release for stream in streams])
 
@@ -162,10 +184,41 @@ class CallStreams:
 class _Place:
     """Where one stream is, or was."""
 
-    def __init__(self) -> None:
+    def __init__(self, credentials: Callable[[], Credentials]) -> None:
         self.lock = threading.Lock()
         self.stream: CallStream | None = None
         self.without_until = 0.0
+        self.failures = _Failures(credentials)
+
+
+class _Failures:
+    """A `marble._core.client.Failures`, for the streams to one node. It does not keep their client alive."""
+
+    def __init__(self, credentials: Callable[[], Credentials]) -> None:
+        self.began_with: object = None
+        self._credentials = credentials
+        self._cut: Entry | None = None
+        """The first unanswered entry when a proxy cut off the last stream."""
+
+    def refused(self, stream: CallStream, error: MarbleError) -> MarbleError:
+        if isinstance(error, ForbiddenError | UnauthenticatedError):
+            with contextlib.suppress(MarbleError):
+                if _identity(self._credentials()) != self.began_with:
+                    stream.cancel()  # The next stream has the present token.
+                    return UnavailableError(str(error))
+        return error
+
+    def lost(self, entries: list[Entry], broken: Exception | None) -> list[MarbleError]:
+        why = "the stream ended, or had no answer for too long" if broken is None else from_flight_error(broken)
+        errors: list[MarbleError] = [OutcomeUnknownError(str(why))] * len(entries)
+        cut, self._cut = self._cut, entries[0] if entries and broken is not None and is_too_long(broken) else None
+        if cut is not None and cut is self._cut:  # A new stream was too short for it, too.
+            errors[0], self._cut = ForbiddenError(str(why)), None
+        return errors
+
+
+def _identity(credentials: Credentials) -> object:
+    return credentials, credentials.token and credentials.token()
 
 
 def _cancel(places: dict[str, _Place]) -> None:
@@ -176,7 +229,6 @@ def _cancel(places: dict[str, _Place]) -> None:
 
 def _hear(stream: CallStream, writer: fl.FlightStreamWriter, reader: fl.FlightStreamReader) -> None:
     """Hear answers until the end. pyarrow ends the whole exchange when its writer is collected, so it is held here."""
-    tells_outcomes()
     try:
         while stream.hear():
             pass

@@ -19,7 +19,6 @@ from marble._core.client import CallStream, FetchCall
 from marble.client.call_streams import CallStreams
 from marble.client.endpoints import FRESH_S, EndpointTracker
 from marble.client.leader_client import RETRY_WAIT_MAX_S, RETRY_WAIT_MIN_S
-from marble.database.subscription import Fetch, Fetches
 from marble.errors import (
     CorruptionError,
     ForbiddenError,
@@ -31,6 +30,7 @@ from marble.errors import (
 )
 from marble.model.changes import ChangesRequest, FeedEnded, FetchKind, is_too_old
 from marble.model.refusals import is_dropped
+from marble.router.subscription import Fetch, Fetches
 from marble.runtime import forks
 from marble.runtime.deadlines import until, within
 from marble.runtime.later import later
@@ -67,7 +67,7 @@ _Ref = weakref.ref[RemoteFetch]
 
 
 class RemoteSource:
-    """The `marble.database.subscription.ChangeSource` of `group` at a client. Thread-safe.
+    """The `marble.router.subscription.ChangeSource` of `group` at a client. Thread-safe.
 
     Parameters
     ----------

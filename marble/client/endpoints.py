@@ -33,9 +33,6 @@ SEARCHES_MAX: Final = 8
 """So many partitions of a client look for their leaders at a time. Hundreds would keep each other too busy to hear the answers, take that
 for silence, and look further."""
 
-FAREWELL_S: Final = 1.0
-"""For so long a client that closes tells leaders that its sessions end: it has one for each table. The others end by themselves."""
-
 
 class Presence:
     """Which nodes there are, which do not answer, and who asks them: shared by all partitions that one client knows. Thread-safe.
@@ -52,8 +49,6 @@ class Presence:
         self.heard: dict[str, float] = {}
         self.cut: dict[str, float] = {}
         """When a call to each was last cut short."""
-        self.farewell_s = FAREWELL_S
-        """What is left of that time."""
         self._asked: set[str] = set()
         self._partition_searches = Semaphore(SEARCHES_MAX)
         self._catalog_searches = Semaphore(SEARCHES_MAX)
@@ -125,6 +120,11 @@ class EndpointTracker:
     @leader.setter
     def leader(self, endpoint: str | None) -> None:
         self._leader = endpoint
+
+    def suggest(self, leader: str) -> None:
+        """A node has named the `leader`, which is to be asked first whether it is."""
+        self._leader = leader
+        self._heard.pop(leader, None)
 
     def candidates(self) -> list[str]:
         """All known nodes, the likely leader first, those last that did not answer."""

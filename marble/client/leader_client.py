@@ -13,12 +13,11 @@ import random
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import pyarrow.flight as fl
 
 from marble._core.threads import acquired
-from marble.database.backend import RETRIED
 from marble.errors import (
     ForbiddenError,
     MarbleError,
@@ -31,6 +30,7 @@ from marble.errors import (
 )
 from marble.model.refusals import is_of_stranger
 from marble.model.sessions import SESSION_ANSWERS_MAX
+from marble.router.connections import RETRIED
 from marble.runtime.deadlines import left_s, until
 from marble.transport.stream.limits import FIRST_ATTEMPT_S, HASTY_S, SLOW_BYTES_PER_S
 from marble.transport.wire.acks import Stamp, sequence_start
@@ -97,19 +97,6 @@ class Backoff:
             raise why
 
 
-class Tried(NamedTuple):
-    """An attempt that came to nothing: under which stamp, and whether it may take effect all the same."""
-
-    stamp: Stamp
-    unresolved: bool
-
-    @classmethod
-    def ending_in(cls, error: MarbleError, stamp: Stamp) -> Tried:
-        """The first one under `stamp`."""
-        # A session that has ended leaves earlier attempts open, and there were none.
-        return cls(stamp, isinstance(error, OutcomeUnknownError) and not isinstance(error, SessionExpiredError))
-
-
 class _Session:
     """Gives stamps without a lock: behind a thread that lost Python's while it had one, all others would queue up for good."""
 
@@ -170,26 +157,8 @@ class LeaderClient:
                 why = error
             backoff.wait(why)
 
-    def change(self, name: str, body: bytes, timeout_s: float | None = None) -> bytes:
-        """Have the leader do the action `name`, which changes something. Raises as `send`."""
-
-        def send(client: fl.FlightClient, stamp: Stamp, left_s: float) -> bytes:
-            return act(client, name, body, left_s, stamp)
-
-        return self.send(name, send, timeout_s, len(body))
-
-    def send[T](
-        self,
-        name: str,
-        send: Callable[[fl.FlightClient, Stamp, float], T],
-        timeout_s: float | None = None,
-        nbytes: int = 0,
-        tried: Tried | None = None,
-    ) -> T:
-        """What `send` answers, which asks the leader, under a stamp and within so many seconds, for what changes something.
-
-        It takes effect once, however often it has to be sent. `timeout_s`: how long this one may take, if not as long as any. `nbytes`:
-        about how many are sent. `tried`: what the caller has done with a `stamp_at_once`.
+    def change(self, name: str, body: bytes) -> bytes:
+        """Have the leader do the action `name`, which changes something. It takes effect once, however often it is sent.
 
         Raises
         ------
@@ -200,20 +169,16 @@ class LeaderClient:
         MarbleError
             What the leader answered.
         """
-        deadline = until(self._timeout_s if timeout_s is None else timeout_s)
-        backoff: Backoff | None = None  # Mostly there is nothing to wait for.
-        attempt_s = ATTEMPT_TIMEOUT_S if tried and tried.unresolved else first_attempt_s(nbytes, deadline)
-        stamp, unresolved = tried or (None, False)
-        failed, too_long = unresolved, False
+        deadline = until(self._timeout_s)
+        backoff, attempt_s = Backoff(deadline, self._closed), first_attempt_s(len(body), deadline)
+        stamp, unresolved, failed, too_long = None, False, False, False
         why: MarbleError
-        if unresolved:
-            self._keep_answer(stamp)
         while True:
             client = None
             try:
                 client = self._locate(deadline, failed)
                 stamp = stamp or self._next_stamp(client, deadline, attempt_s)
-                return send(client, stamp, min(_left(deadline), attempt_s))
+                return act(client, name, body, min(_left(deadline), attempt_s), stamp)
             except SessionExpiredError as error:
                 self._end_session(stamp)
                 if unresolved:
@@ -240,21 +205,20 @@ class LeaderClient:
             if unresolved:
                 self._keep_answer(stamp)
             failed, attempt_s = True, ATTEMPT_TIMEOUT_S
-            backoff = backoff or Backoff(deadline, self._closed)
             backoff.wait(why)
 
-    def stamp_at_once(self) -> Stamp | None:
+    def _stamp_at_once(self) -> Stamp | None:
         """A new one, if that needs no waiting."""
         session = self._session
         sequence = next(session.sequences)
         return Stamp(session.number, sequence) if sequence <= session.sequence_max else None
 
     def _next_stamp(self, client: fl.FlightClient, deadline: float, attempt_s: float) -> Stamp:
-        while (stamp := self.stamp_at_once()) is None:
+        while (stamp := self._stamp_at_once()) is None:
             with acquired(self._opening, _left(deadline)) as held:
                 if not held:
                     raise UnavailableError("the leader did not open a session in time: nothing was sent")
-                if self.stamp_at_once() is None:
+                if self._stamp_at_once() is None:
                     self._session = _Session(open_session(client, min(deadline, time.monotonic() + attempt_s)))
         return stamp
 

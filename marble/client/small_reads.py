@@ -17,19 +17,18 @@ from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 
-from marble._core.client import CallStream, CallTable, ReadShortcut
+from marble._core.client import CallStream, CallTable
 from marble._core.threads import Semaphore, acquired
 from marble.client.call_streams import SILENT_S, WITHOUT_S, CallStreams
 from marble.client.endpoints import EndpointTracker
-from marble.database.backend import AskedKeys
 from marble.errors import MarbleError
 from marble.model.alteration import names_agree
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.model.selection import filter_rows
+from marble.router.connections import AskedKeys, Row
 from marble.runtime.deadlines import left_s, until
-from marble.runtime.settling import is_telling
 from marble.transport.wire.tables import decode_tables
 from marble.transport.wire.tickets import encode_ticket
 
@@ -155,7 +154,7 @@ class SmallReads:
         """
         if (found := small()) is not None:
             return found
-        if local or is_telling():
+        if local:
             return by_flight()
         with acquired(self._elsewhere, 0) as is_free:
             if is_free:
@@ -164,9 +163,14 @@ class SmallReads:
             found = small()  # There may be a leader by now.
             return by_flight() if found is None else found
 
-    def shortcut(self) -> ReadShortcut:
-        """Looks single rows up."""
-        return ReadShortcut(self._way, self._refused, self._brief_s)
+    def get_row(self, table: TableInfo, key: tuple[object, ...], consistency: str) -> Row:
+        place, calls = self._way(table, consistency, self._brief_s)
+        if calls is None:
+            return False
+        row = calls.get_row(place.table, key, self._brief_s)
+        if row is False:
+            self._refused(place)
+        return False if row is NotImplemented else row
 
     def get_many(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> tuple[pa.RecordBatch, int] | None:
         """A row for each key, and the index of their state."""
@@ -199,13 +203,13 @@ class SmallReads:
         return None if rows is None else (place, rows, index)
 
     def ask_each(self, table: TableInfo, keys: list[tuple[object, ...]], consistency: str) -> AskedKeys:
-        """See `marble.database.backend.AskingBackend`."""
+        """See `marble.router.connections.Remote`."""
         place, calls = self._way(table, consistency, None)
         asked = None if calls is None else calls.get_each_async(place.table, keys)
         return [] if asked is None else [(range(len(keys)), asked)]
 
     def ask_rows(self, table: TableInfo, keys: pa.RecordBatch, consistency: str) -> Future[Any] | None:
-        """See `marble.database.backend.AskingBackend`."""
+        """See `marble.router.connections.Remote`."""
         place, calls = self._way(table, consistency, None)
         return None if calls is None else calls.get_many_async(place.table, keys)
 
@@ -260,7 +264,7 @@ class SmallReads:
         self._check_open()
         self._definitions += 1
         seeks = self._definitions > DEFINITIONS_FEW and self._may_seek(WITHOUT_S)
-        calls = None if is_telling() else self._to_leader(self._brief_s if seeks else None)
+        calls = self._to_leader(self._brief_s if seeks else None)
         return None if calls is None else calls.definition(self._group, name.encode(), False, self._patience_s())
 
     def _patience_s(self) -> float:
@@ -276,7 +280,7 @@ class SmallReads:
             if len(self._places) >= PLACES_MAX:
                 self._places.clear()
             place = self._places[known] = _Place(self._group, table, consistency == "local")
-        if is_telling() or (place.elsewhere_until and (seek_s is None or time.monotonic() < place.elsewhere_until)):
+        if place.elsewhere_until and (seek_s is None or time.monotonic() < place.elsewhere_until):
             return place, None
         calls = self._to_replica(seek_s) if place.local else self._to_leader(seek_s)
         if calls is None or not place.elsewhere_until:

@@ -2,7 +2,7 @@
 
 Rule 1: a node that is slow is waited for; one that does not even say that it is there is not. A process that was stopped, or hangs, takes
 what it is sent and answers nothing, which no deadline of a call that may take its time notices soon.
-Rule 2: writes wait for who leads. One that does no longer passes them on, perhaps to somebody who is gone: who leads is looked up anew.
+Rule 2: a question to a node would wait behind large writes. Then another node is asked whether it still leads.
 Rule 3: a stream may be lost without a word while its node is there, as behind a firewall: none stays silent for ever.
 
 One thread ("marble-client-watch") looks after all clients of a process, and their partitions, from the first `start` until the last has
@@ -35,8 +35,7 @@ from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.threads import Event, Thread
 from marble.transport.link.pool import GroupClients
-from marble.transport.stream.limits import PROBE_AFTER_S, SILENCE_MAX_S
-from marble.transport.stream.writes import WriteStream
+from marble.transport.stream.limits import PROBE_AFTER_S, SILENCE_MAX_S, SLOW_BYTES_PER_S
 from marble.transport.wire.errors import STREAM_ERRORS, is_refusal
 
 Leave = Callable[[], None] | None
@@ -95,16 +94,12 @@ class StreamWatchdog:
         The nodes, and the connections to them.
     closed
         Ends the watch.
-    puts
-        Gives the streams of writes that are open.
+    written
+        Gives the node and the stream on which changes of the group wait for answers, if any do.
     refresh
         Called every `REFRESH_S`: asks which nodes there are. None: somebody else does.
     silent
         Gives the streams of calls on which answers are owed for long, and to which nodes they lead.
-    is_forsaken
-        Whether nobody can close the client any more. Idle writes then leave their streams, which would keep it from being collected.
-    expire
-        Ends other writes whose time is over now, and gives the next deadline.
     """
 
     def __init__(
@@ -112,20 +107,16 @@ class StreamWatchdog:
         tracker: EndpointTracker,
         clients: GroupClients,
         closed: threading.Event,
-        puts: Callable[[], Sequence[WriteStream]],
+        written: Callable[[], tuple[str, CallStream] | None],
         refresh: Callable[[], None] | None,
         silent: Callable[[], Sequence[tuple[str, CallStream]]],
-        is_forsaken: Callable[[], bool],
-        expire: Callable[[float], float] = lambda now: math.inf,
     ) -> None:
         self._tracker = tracker
         self._clients = clients
         self._closed = closed
-        self._puts = puts
+        self._written = written
         self._refresh = refresh
         self._silent = silent
-        self._is_forsaken = is_forsaken
-        self._expire = expire
         self._lock = threading.Lock()
         self._waits: dict[fl.FlightStreamReader, _Wait] = {}
         self._scans: weakref.WeakSet[OpenScan] = weakref.WeakSet()
@@ -241,14 +232,12 @@ class StreamWatchdog:
                 reader.cancel()
             else:
                 self._due = min(self._due, wait.deadline)
+        if self._written() is not None:
+            self._due = min(self._due, now + PROBE_AFTER_S / 4)
         for _, calls in self._silent():
             if calls.silent_s >= SILENCE_MAX_S:
                 calls.cancel()
-        puts = self._puts()
-        for put in puts if self._is_forsaken() else ():
-            put.rest()
-        self._due = min([self._due, self._expire(now), *(put.expire(now) for put in puts)])
-        if self._probe is None and (questions := self._questions(now, waits, puts)):
+        if self._probe is None and (questions := self._questions(now, waits)):
             with self._lock:
                 if not self._closed.is_set():
                     probe = threading.Thread(
@@ -257,23 +246,18 @@ class StreamWatchdog:
                     probe.start()
                     self._probe = probe
 
-    def _questions(
-        self, now: float, waits: dict[fl.FlightStreamReader, _Wait], puts: Sequence[WriteStream]
-    ) -> list[Callable[[], None]]:
+    def _questions(self, now: float, waits: dict[fl.FlightStreamReader, _Wait]) -> list[Callable[[], None]]:
         """What is to be found out now, and done about it."""
         owed = [(wait.endpoint, wait.since, wait.leave) for wait in waits.values() if wait.deadline > now]
-        owed += [(endpoint, now - calls.silent_s, calls.cancel) for endpoint, calls in self._silent()]
+        for endpoint, calls in self._silent():
+            owed.append((endpoint, now - calls.silent_s + calls.unanswered_bytes / SLOW_BYTES_PER_S, calls.cancel))
         cancels: dict[str, list[Callable[[], None]]] = {}
-        for endpoint, since, cancel in owed:
-            if endpoint is not None and now - since >= PROBE_AFTER_S and not self._tracker.is_fresh(endpoint):
-                cancels.setdefault(endpoint, []).append(cancel)
+        for node, since, cancel in owed:
+            if node is not None and now - since >= PROBE_AFTER_S and not self._tracker.is_fresh(node):
+                cancels.setdefault(node, []).append(cancel)
         questions: list[Callable[[], None]] = [partial(self._cancel_if_gone, *each) for each in cancels.items()]
-        for put in puts:
-            suspected, doubted = put.suspect(now), put.doubt(now)
-            if suspected is not None:
-                questions.append(partial(self._give_up_if_lost, put, suspected, now))
-            elif doubted is not None:
-                questions.append(partial(self._give_up_if_replaced, put, doubted, now))
+        if (written := self._written()) is not None and written[1].silent_s >= PROBE_AFTER_S:
+            questions.append(partial(self._cancel_if_replaced, *written))
         if self._refresh is not None and now >= self._refreshed + REFRESH_S:
             self._refreshed = now
             questions.append(self._refresh)
@@ -297,47 +281,26 @@ class StreamWatchdog:
         except MarbleError:
             pass  # It is there, and has something against this client, which the call itself will be told.
 
-    def _give_up_if_lost(self, put: WriteStream, client: fl.FlightClient, since: float) -> None:
-        if not (self._is_there(client) and self._leads(client)):
-            put.give_up_silent(since)
-
-    def _give_up_if_replaced(self, put: WriteStream, client: fl.FlightClient, since: float) -> None:
-        """A question to the node of `client` would wait behind large writes. Another one can tell that it leads no more."""
-        tracker, clients = self._tracker, self._clients
-        other = next((each for each in tracker.candidates() if not clients.is_of(client, each)), None)
+    def _cancel_if_replaced(self, endpoint: str, calls: CallStream) -> None:
+        """End a stream whose changes wait for a node that, as another one says, leads no more."""
+        tracker = self._tracker
+        other = next((each for each in tracker.candidates() if each != endpoint), None)
         if other is None:
             return
         try:
-            status = as_object(act(clients.get(other), "status", BRIEF, PROBE_TIMEOUT_S))
+            status = as_object(act(self._clients.get(other), "status", BRIEF, PROBE_TIMEOUT_S))
         except MarbleError:
             tracker.refused(other)  # The next time another one is asked.
             return
-        leader = status["leader_endpoint"]
         # The term, too: a node may be known by two addresses.
-        if leader and status["term"] > tracker.term and not clients.is_of(client, leader):
-            if (endpoint := clients.forget(client)) is not None:
-                tracker.refused(endpoint)
-            put.give_up_silent(since)
-
-    def _is_there(self, client: fl.FlightClient) -> bool:
-        """Whether the node at the other end answers, on the connection that it is asked about."""
-        try:
-            act(client, "ping", b"", PROBE_TIMEOUT_S)
-        except UnavailableError:
-            endpoint = self._clients.forget(client)
-            if endpoint is not None:
-                self._tracker.fell_silent(endpoint)
-            return False
-        except MarbleError:
-            return True
-        return True
-
-    def _leads(self, client: fl.FlightClient) -> bool:
-        """Whether the node answers for writes itself, as far as it says. Else it waits for another one, which may be gone."""
-        try:
-            return as_object(act(client, "status", BRIEF, PROBE_TIMEOUT_S)).get("role") == "leader"
-        except MarbleError:
-            return True  # It is busy.
+        if (
+            status["leader_endpoint"] not in (None, endpoint)
+            and status["term"] > tracker.term
+            and calls.silent_s >= PROBE_AFTER_S
+        ):
+            self._clients.renew(endpoint)
+            tracker.refused(endpoint)
+            calls.cancel()
 
 
 class _Rounds:

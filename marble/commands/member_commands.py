@@ -16,7 +16,7 @@ from marble.errors import MarbleError, UnavailableError, UsageError
 if TYPE_CHECKING:
     from marble.client.admin import ClusterAdmin, Membership
     from marble.database import Database
-    from marble.database.partitions import PartitionPlace
+    from marble.router.partitions import PartitionPlace
     from marble.types import Change
 
 LOOK_S: Final = 1.0

@@ -56,13 +56,13 @@ def _watch(url: str, done: threading.Event) -> None:
 
 def _why_silent(url: str, timeout_s: float) -> list[str]:
     """Why each node gives no answer, after `timeout_s`; nothing if one does."""
-    from marble.client.client import ClientOptions, RemoteBackend
+    from marble.client.client import ClientOptions, ClusterClient
     from marble.config import parse_url
     from marble.transport.security.credentials import credentials_for
     from marble.transport.wire.errors import is_refusal
 
     endpoints = parse_url(url)
-    backend = RemoteBackend(endpoints, ClientOptions(timeout_s, credentials_for(url)))
+    backend = ClusterClient(endpoints, ClientOptions(timeout_s, credentials_for(url)))
 
     def ask(endpoint: str) -> str | None:
         try:

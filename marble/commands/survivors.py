@@ -18,7 +18,7 @@ from marble.backup.operations import PING_TIMEOUT_S, RemoteShare, tell_nobody
 from marble.backup.survivors import Copy, Remains, agree, copy_of, disowns, has_keys, remains_of
 from marble.backup.survivors_backup import fit_together
 from marble.backup.verify import Verified
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.config import parse_url
 from marble.errors import UnavailableError, UsageError
 from marble.model.partitioning import partition_of
@@ -61,7 +61,7 @@ def back_up_survivors(
         No node answers.
     """
     endpoints, place = parse_url(url), Path(target).absolute()
-    with contextlib.closing(RemoteBackend(endpoints, ClientOptions(credentials=credentials_for(url)))) as backend:
+    with contextlib.closing(ClusterClient(endpoints, ClientOptions(credentials=credentials_for(url)))) as backend:
         found = _Survivors(backend, endpoints)
         remains = found.remains
         lost = {group for group, each in remains.items() if each.copy is None}
@@ -96,7 +96,7 @@ def _enumerated(names: Any, shown: int = 5) -> str:
 class _Survivors:
     """See `marble.backup.cluster_backup.Cluster`."""
 
-    def __init__(self, backend: RemoteBackend, endpoints: Sequence[str]) -> None:
+    def __init__(self, backend: ClusterClient, endpoints: Sequence[str]) -> None:
         self._backend = backend
         self._nodes: dict[int, str] = {}
         standings = self._ask(endpoints)

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 from marble.commands.columns import as_lines
 from marble.database import Table
-from marble.database.partitions import Partitions
 from marble.errors import MarbleError, UsageError
+from marble.router.router import Router
 
 if TYPE_CHECKING:
     from marble.database import Database
@@ -87,9 +87,9 @@ def _partitions(info: TableInfo, infos: Sequence[TableInfo]) -> str:
     return count if first is info else f"{count} with {first.name}"
 
 
-def _bytes(tables: Partitions, info: TableInfo, sizes: Mapping[str, int]) -> str:
+def _bytes(tables: Router, info: TableInfo, sizes: Mapping[str, int]) -> str:
     if info.partitioning is not None:
-        found = tables.sizes(info)
+        found = [nbytes for _, nbytes in tables.partitions(info).places(info.partitioning)]
         return UNKNOWN if None in found else f"{sum(filter(None, found)):,}"
     return "" if info.local or str(info.id) not in sizes else f"{sizes[str(info.id)]:,}"
 
@@ -100,7 +100,7 @@ def list_partitions(db: Database, url: str, name: str) -> Iterator[str]:
     if info.partitioning is None:
         raise UsageError(f"table {name!r} has no partitions: every node has all of its rows")
     with _impatient(db, url) as tables:
-        found = tables.places_and_sizes(info)
+        found = tables.partitions(info).places(info.partitioning)
     rows = [
         (
             str(place.number),
@@ -114,16 +114,13 @@ def list_partitions(db: Database, url: str, name: str) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def _impatient(db: Database, url: str) -> Iterator[Partitions]:
+def _impatient(db: Database, url: str) -> Iterator[Router]:
     """The tables of `db` through a connection that gives up after `ANSWER_S` without an answer."""
     import marble
 
     if "://" not in url:
-        yield db._partitions
+        yield db._router
         return
-    with (
-        marble.connect(url, timeout_s=ANSWER_S) as brief,
-        # Looked for so long, a partition is not asked a second time.
-        contextlib.closing(Partitions(brief._backend, ANSWER_S / 2)) as tables,
-    ):
-        yield tables
+    with marble.connect(url, timeout_s=ANSWER_S) as brief:
+        brief._router.ready_s = ANSWER_S / 2  # Looked for so long, a partition is not asked a second time.
+        yield brief._router

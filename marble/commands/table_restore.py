@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import pyarrow as pa
 
@@ -18,12 +18,9 @@ import marble
 from marble.backup.directories import locked
 from marble.backup.looking import look_into
 from marble.backup.operations import taken_out
-from marble.client.client import RemoteBackend
 from marble.commands.data_commands import open_place
-from marble.database.backend import PartitionedBackend
 from marble.database.divisions import division_beside
-from marble.database.entries import limit_of, piece_bytes_max
-from marble.database.single_rows import Part
+from marble.database.entries import piece_bytes_max
 from marble.database.values import pieces
 from marble.errors import OutcomeUnknownError, UsageError
 from marble.lsm import payload
@@ -31,7 +28,9 @@ from marble.model.partition_tables import alteration_to
 from marble.model.partitioning import Division
 from marble.model.schema import TableInfo
 from marble.node import restoring
-from marble.node.local import LocalBackend
+from marble.node.local import replica_of
+from marble.node.local_replica import LocalReplica
+from marble.router.route import GroupRoute
 from marble.runtime.env import SystemFiles
 from marble.transport.wire.json_values import encode_json
 
@@ -74,7 +73,7 @@ def restore_table(
         (place / "then").mkdir()
         look_into(SystemFiles(found), SystemFiles(place / "then"), moment_us if found == backup else None, only=table)
         source, db = stack.enter_context(marble.open(place / "then")), stack.enter_context(open_place(target))
-        if not isinstance(db._backend, LocalBackend):
+        if db._router.host is None:
             _uncover(source, table)
         old = source.table(table)
         _check_free(db, target, called)
@@ -85,11 +84,11 @@ def restore_table(
         )
         try:
             if info.partitioning is not None:
-                db._partitions.ready(info)
+                db._router.ready(info)
             _close(old, db, info)
             # So it has its defaults, and takes rows from programs that know former columns.
             for before, after in itertools.pairwise(definitions):
-                info = db._partitions.alter_table(info, alteration_to(after, before))
+                info = db._router.alter_table(info, alteration_to(after, before))
             for columns in old.info.indexes:
                 db.create_index(called, columns)
             _take_steps(old, db, info, _Target.fill, _Target.open)
@@ -116,27 +115,25 @@ def _check_free(db: marble.Database, target: str, name: str) -> None:
 
 def _uncover(copy: marble.Database, table: str) -> None:
     """Let the name mean the cluster's table, as it does to clients, where the node of the backup had one of its own called so."""
-    backend = copy._backend
-    assert isinstance(backend, LocalBackend)
+    backend = replica_of(copy)
+    assert backend is not None
     if copy.table(table).info.local and table in backend.machine.catalog.by_name:
         copy.drop_table(table)
 
 
 def _made(db: marble.Database, old: TableInfo, name: str, beside: Collection[str]) -> TableInfo:
     """The new table, without rows; `beside`: with which others it lay together."""
-    backend, old_plan = db._backend, old.partitioning
+    router, old_plan = db._router, old.partitioning
     if old_plan is None:
         # Only a process has tables of its own.
-        local = old.local and isinstance(backend, LocalBackend)
-        return backend.create_table(name, old.schema, old.key, old.options, local)
-    if not isinstance(backend, PartitionedBackend):
-        raise UsageError(f"table {name!r} has partitions, for which there is no place here")
+        local = old.local and router.host is not None
+        return router.create_table(name, old.schema, old.key, old.options, local=local)
     division = Division(old_plan.count, old_plan.by, old_plan.replicas, old_plan.ranges is not None)
     for other in db.tables():
         if other.name in beside and other.partitioning is not None and other.partitioning.count == old_plan.count:
             with contextlib.suppress(UsageError):  # It is divided by something else now.
                 division = division_beside(name, old.schema, old.key, old_plan.by, other)
-    return backend.create_partitioned(name, old.schema, old.key, old.options, division)
+    return router.create_table(name, old.schema, old.key, old.options, division)
 
 
 class _WrittenError(UsageError):
@@ -161,14 +158,14 @@ def _take_steps(table: marble.Table, db: marble.Database, info: TableInfo, *step
     """All partitions take one before any takes the next."""
     plan = info.partitioning
     if plan is None:
-        parts = [(Part(db._backend, info, 0), table)]
+        parts = [(db._router.group_route(info), table)]
     elif plan.ranges is not None:
         # Its ranges split as they grow, as those of any new table do.
-        parts = [(db._partitions.part(info, 0), table)]
+        parts = [(db._router.partitions(info).part(0), table)]
     else:
         # Keys are divided alike wherever there are as many partitions.
-        parts = [(db._partitions.part(info, number), table.partition(number)) for number in range(plan.count)]
-    targets = [_Target(part, source, limit_of(db._backend)) for part, source in parts]
+        parts = [(db._router.partitions(info).part(number), table.partition(number)) for number in range(plan.count)]
+    targets = [_Target(part, source, db._router.entry_bytes_max) for part, source in parts]
     threads = ThreadPoolExecutor(WAITING_MAX, "marble-restore")
     try:
         for step in steps:
@@ -182,9 +179,11 @@ def _take_steps(table: marble.Table, db: marble.Database, info: TableInfo, *step
 class _Target:
     """A table, or one of its partitions, that gets rows as they are."""
 
-    def __init__(self, part: Part, source: marble.Table, entry_bytes_max: int) -> None:
+    def __init__(self, part: GroupRoute, source: marble.Table, entry_bytes_max: int) -> None:
         self.given_up = False
-        self._backend, self._info, _ = part
+        self._info, group = part.table, part.group
+        self._remote = group.remote
+        self._replica = None if group.host is None else cast(LocalReplica, group.host.replica(group.number))
         self._source = source
         self._bytes_max = piece_bytes_max(entry_bytes_max)
 
@@ -208,16 +207,16 @@ class _Target:
         self._step("end_restore", restoring.end)
 
     def _step(self, name: str, step: Callable[..., Future[object]]) -> None:
-        if isinstance(self._backend, LocalBackend):
-            step(self._backend, self._info.id, local=self._info.local).result()
+        if self._replica is not None:
+            step(self._replica, self._info.id, local=self._info.local).result()
         else:
             self._order(name, encode_json({"id": self._info.id}))
 
     def _send(self, batch: pa.RecordBatch) -> None:
         rows = payload.encode_rows(batch)
         try:
-            if isinstance(self._backend, LocalBackend):
-                restoring.fill(self._backend, self._info.id, rows, local=self._info.local).result()
+            if self._replica is not None:
+                restoring.fill(self._replica, self._info.id, rows, local=self._info.local).result()
             else:
                 self._order("restore_rows", self._info.id.to_bytes(8, "little") + rows.to_pybytes())
         except UsageError as error:
@@ -230,10 +229,10 @@ class _Target:
             ) from error
 
     def _order(self, name: str, body: bytes) -> None:
-        assert isinstance(self._backend, RemoteBackend)
+        assert self._remote is not None
         for left in reversed(range(TRIES_MAX)):
             try:
-                self._backend.order(name, body)
+                self._remote.order(name, body)
                 return
             except OutcomeUnknownError:
                 if not left:

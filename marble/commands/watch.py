@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.commands.columns import in_columns
 from marble.commands.roles import role_of
 from marble.commands.ways import peers_of, way_lines
@@ -179,15 +179,15 @@ def ago(seconds: float) -> str:
     return f"{max(0.0, seconds):.0f} s ago"
 
 
-def ask_through(backend: RemoteBackend) -> Callable[[str, bytes], Mapping[str, Any]]:
+def ask_through(backend: ClusterClient) -> Callable[[str, bytes], Mapping[str, Any]]:
     """How a `StatusBoard` asks the nodes of a cluster."""
     return lambda endpoint, body: backend.ask_one(endpoint, "picture", body)
 
 
-def open_board(url: str) -> tuple[StatusBoard, RemoteBackend]:
+def open_board(url: str) -> tuple[StatusBoard, ClusterClient]:
     """A board of the nodes at `url`, and the connections to be closed after it."""
     endpoints = parse_url(url)
-    backend = RemoteBackend(endpoints, ClientOptions(ASK_TIMEOUT_S, credentials_for(url)))
+    backend = ClusterClient(endpoints, ClientOptions(ASK_TIMEOUT_S, credentials_for(url)))
     return StatusBoard(endpoints, ask_through(backend)), backend
 
 

@@ -1,18 +1,17 @@
-"""Databases and tables: the same classes over an embedded node and over a cluster, which stand behind `Backend`.
+"""Databases and tables: the same classes over an embedded node and over a cluster. A `Router` carries out their calls.
 
 What carries out their calls is `marble.node.local` in this process and `marble.client.client` from afar.
 """
 
 from marble._core.filters import columns_read, filter_batches
-from marble.database.backend import Backend, Consistency, check_consistency, check_scan
 from marble.database.changes import Changes, TablesChanges
 from marble.database.database import Database
 from marble.database.lease import Lease
+from marble.database.read_arguments import Consistency, check_consistency, check_scan
 from marble.database.table import Scan, Table
 from marble.database.transaction import Transaction
 
 __all__ = [
-    "Backend",
     "Changes",
     "Consistency",
     "Database",

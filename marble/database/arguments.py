@@ -12,7 +12,6 @@ import pyarrow.types as pt
 
 from marble._core.rows import PlainTable, batch_of_columns, copied, mended, type_of_all
 from marble.database.frames import is_frame, of_frame, with_exact_objects
-from marble.database.indexes import GroupIndexes, is_integer
 from marble.database.python_values import array_of, by_name, without_uuid
 from marble.database.rows import column_hint, conform_column, conform_keys, conform_rows
 from marble.errors import UsageError
@@ -23,6 +22,7 @@ from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, check_keys, nearest, to_batches
 from marble.model.selection import take_rows
 from marble.model.table_options import placeholders
+from marble.router.indexes import GroupIndexes, is_integer
 from marble.types import INDEX_MAX, EntryKind
 
 _SINGLE: Final = (Mapping, str, bytes, bytearray)

@@ -17,13 +17,12 @@ from dataclasses import replace
 from typing import Final
 
 from marble._core.threads import acquired
-from marble.database.partitions import Partitions
-from marble.database.subscription import Subscription
 from marble.errors import UnavailableError
 from marble.model.changes import ChangesRequest, ChangeStep
 from marble.model.schema import TableInfo
+from marble.router.router import Router
+from marble.router.subscription import Subscription
 from marble.runtime.deadlines import left_s, within
-from marble.runtime.settling import is_calling_back
 
 PATIENCE: Final = 1.1
 """For so many timeouts a follower waits for his turn, and then does without: a little longer than who has it needs to fail."""
@@ -56,22 +55,18 @@ class _Crowd:
 _crowds: weakref.WeakValueDictionary[Hashable, _Crowd] = weakref.WeakValueDictionary()
 
 
-def begin_together(partitions: Partitions, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> Streams:
-    """As `Partitions.changes`."""
-    came, timeout_s = time.monotonic(), partitions.timeout_s
-    if (
-        timeout_s is None
-        or is_calling_back()
-        or any(each.snapshot or each.until is not None for each in requests.values())
-    ):
-        return partitions.changes(table, requests)
+def begin_together(router: Router, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> Streams:
+    """As `Router.subscribe`."""
+    came, timeout_s = time.monotonic(), router.timeout_s
+    if timeout_s is None or any(each.snapshot or each.until is not None for each in requests.values()):
+        return router.subscribe(table, requests)
     wanted = [
         (number, each.since, each.spans, each.before, *(info.id for info in each.tables))
         for number, each in requests.items()
     ]
-    crowd = _crowds.setdefault((partitions, *wanted), _Crowd())
+    crowd = _crowds.setdefault((router, *wanted), _Crowd())
     with acquired(crowd.turn, left_s(PATIENCE * timeout_s)):
         asked_at, firsts = crowd.latest
         if asked_at <= came:
-            return crowd.ask(lambda: partitions.changes(table, requests), came, timeout_s)
-    return partitions.changes(table, {number: replace(each, first=firsts[number]) for number, each in requests.items()})
+            return crowd.ask(lambda: router.subscribe(table, requests), came, timeout_s)
+    return router.subscribe(table, {number: replace(each, first=firsts[number]) for number, each in requests.items()})

@@ -12,15 +12,16 @@ from concurrent.futures import CancelledError, Future, InvalidStateError
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Protocol, Self, runtime_checkable
+from typing import Self
 
 import pyarrow as pa
 
-from marble.database.backend import Backend, check_count
-from marble.database.subscription import Subscription, Wake
+from marble.database.read_arguments import check_count
 from marble.errors import UsageError
 from marble.model.changes import ChangesRequest, ChangeStep, change_schema
 from marble.model.schema import TableInfo
+from marble.router.route import GroupRoute
+from marble.router.subscription import Wake
 from marble.runtime.deadlines import TIMEOUT_MAX_S
 from marble.runtime.pool import Pool
 from marble.runtime.threads import Outcome, set_aside
@@ -28,15 +29,6 @@ from marble.runtime.threads import Outcome, set_aside
 
 class NotReady(Exception):
     """A step of a task's subscription would have to wait: see `Following._wake`."""
-
-
-@runtime_checkable
-class FollowedBackend(Protocol):
-    """A `Backend` that can give the changes of tables."""
-
-    def changes(self, request: ChangesRequest) -> Subscription:
-        """Subscribe. Raises as `Subscription`."""
-        ...
 
 
 def check_timeout(timeout_s: float | None) -> float | None:
@@ -73,14 +65,12 @@ class Following:
     _mending: Future[None] | None = None
     _mender: Pool | None = None
 
-    def __init__(self, backend: Backend, request: ChangesRequest) -> None:
-        if not isinstance(backend, FollowedBackend):
-            raise UsageError("this database has no log, and so no changes to follow")
+    def __init__(self, route: GroupRoute, request: ChangesRequest) -> None:
         check_count(request.since, "since")
         check_count(request.until, "until")
-        self._backend, self._request = backend, request
+        self._route, self._request = route, request
         self._deadline = deadline_of(request.timeout_s)
-        stream = backend.changes(request)
+        stream = route.subscribe(request)
         self._stream = stream
         self._index = stream.index
 
@@ -151,7 +141,7 @@ class Following:
 
     def _begin_again(self) -> None:
         request = replace(self._request, since=self._index, timeout_s=left_until(self._deadline))
-        self._stream = self._backend.changes(request)
+        self._stream = self._route.subscribe(request)
 
     def _end_streams(self) -> None:
         self._stream.close()
@@ -185,9 +175,9 @@ class Changes(Following):
     """
 
     def __init__(
-        self, backend: Backend, table: TableInfo, request: ChangesRequest, position: Callable[[int], int] | None = None
+        self, route: GroupRoute, table: TableInfo, request: ChangesRequest, position: Callable[[int], int] | None = None
     ) -> None:
-        super().__init__(backend, request)
+        super().__init__(route, request)
         self.schema = change_schema(table, request.before)
         self._id = table.id
         self._position = position
@@ -216,8 +206,8 @@ class Changes(Following):
 class TablesChanges(Following):
     """The changes of several tables, as an iterator of dicts: a `pyarrow.RecordBatch` by name of its table. See `Database.changes`."""
 
-    def __init__(self, backend: Backend, tables: Sequence[TableInfo], request: ChangesRequest) -> None:
-        super().__init__(backend, request)
+    def __init__(self, route: GroupRoute, tables: Sequence[TableInfo], request: ChangesRequest) -> None:
+        super().__init__(route, request)
         self._names = {info.id: info.name for info in tables}
 
     def __iter__(self) -> Self:

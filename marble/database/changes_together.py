@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from marble.database.changes import TablesChanges
 from marble.database.partition_changes import Beginning, FollowedPartitions, begin_each, is_of_another, positions
-from marble.database.partitions import Partitions
 from marble.errors import UsageError
 from marble.model.changes import ChangesRequest
 from marble.model.partition_tables import id_there
 from marble.model.schema import TableInfo
+from marble.router.router import Router
 
 
 class ChangesTogether(FollowedPartitions, TablesChanges):
@@ -25,7 +25,7 @@ class ChangesTogether(FollowedPartitions, TablesChanges):
 
 
 def follow_together(
-    partitions: Partitions,
+    router: Router,
     tables: tuple[TableInfo, ...],
     since: object,
     until: object,
@@ -48,5 +48,5 @@ def follow_together(
             )
         since = None
     behind, last = positions(first, since, "since"), positions(first, until, "until")
-    begin = begin_each(partitions, ChangesRequest(tables, snapshot=snapshot, before=before), last)
+    begin = begin_each(router, ChangesRequest(tables, snapshot=snapshot, before=before), last)
     return ChangesTogether(tables, begin, behind, timeout_s)

@@ -19,27 +19,26 @@ from typing import Any, Final, cast
 import pyarrow as pa
 
 from marble.database.alteration import difference
-from marble.database.backend import Backend, LeadingBackend, PartitionedBackend
 from marble.database.changes import TablesChanges
 from marble.database.changes_together import follow_together
 from marble.database.divisions import division_beside, division_of
 from marble.database.exit_writes import wait_at_exit
 from marble.database.history import Replay, present_name, version_for, with_history
-from marble.database.indexes import index_in
 from marble.database.lease import Lease, LeaseKeeper
-from marble.database.partition_leases import PartitionLeases
-from marble.database.partitions import DROP_S, PartitionPlace, Partitions
-from marble.database.table import Table, database_of
+from marble.database.partition_leases import CatalogLeases, PartitionLeases
+from marble.database.table import Table
 from marble.database.transaction import Transaction
-from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.metadata import metadata_of
 from marble.model.partitioning import Division, Ranges, is_divided_so
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name, nearest
 from marble.model.table_options import TableOptions, check_options, unit_ns
-from marble.runtime.deadlines import within
-from marble.runtime.settling import is_calling_back
+from marble.router.indexes import index_in
+from marble.router.partitions import PartitionPlace
+from marble.router.router import Router
+from marble.router.tasks import is_calling_back
 from marble.runtime.threads import set_aside
 
 FOUND_PATIENCE_S: Final = 2.0
@@ -60,10 +59,11 @@ class Database:
         Where it was found, for who reads: a directory or an address; empty if nobody said.
     """
 
-    def __init__(self, backend: Backend, place: str = "") -> None:
+    def __init__(self, router: Router, place: str = "") -> None:
         self.place = place
-        self._backend = backend
-        self._partitions = Partitions(backend)
+        self._router = router
+        self._at_close: list[Callable[[], object]] = []
+        """What ends after the router, in order."""
         self._kept: dict[str, Table] = {}
         self._leases: weakref.WeakValueDictionary[int, Lease] = weakref.WeakValueDictionary()
         wait_at_exit()
@@ -161,18 +161,18 @@ class Database:
             division = division_of(name, key, partitions, partition_by, replicas)
         else:
             beside = self._meant(together_with)
-            if partition_by is None and (made := self._backend.find(name)) is not None and made.lies_with(beside.whole):
+            if partition_by is None and (made := self._router.find(name)) is not None and made.lies_with(beside.whole):
                 partition_by = None if made.partitioning is None else made.partitioning.by
             division = division_beside(name, stored, key, partition_by, beside.whole, partitions, replicas)
         if division is not None and not replicated:
             raise UsageError(f"table {name!r}: a table of this process alone has no partitions")
-        existing = self._backend.find(name)
+        existing = self._router.find(name)
         if existing is not None and not exist_ok:
             raise UsageError(f"table {name!r} exists already: open it with table(), or pass exist_ok=True")
         if existing is None:
             _check_stamp(name, stored, options)
         known = TableInfo(0, name, stored, key) if existing is None else existing
-        indexes = _indexes_of(with_history(database_of(self._backend), known), stored, index) if index else []
+        indexes = _indexes_of(with_history(self._router, known), stored, index) if index else []
         table = self._made_or_found(name, stored, key, options, division, replicated, existing)
         for columns in indexes:
             try:
@@ -183,10 +183,10 @@ class Database:
                 ) from error
         table = self.table(name) if indexes else table
         if not table.info.schema.equals(stored):
-            present = with_history(database_of(self._backend), table.info)
+            present = with_history(self._router, table.info)
             declared = next((each for each in present.definitions if each.schema.equals(stored)), present)
             table._know(version_for(present, declared))
-        table._replay = Replay(database_of(self._backend), stored)
+        table._replay = Replay(self._router, stored)
         return table
 
     def _made_or_found(
@@ -228,27 +228,23 @@ class Database:
         *,
         is_found: bool,
     ) -> Table:
-        if division is None:
-            info = existing or self._backend.create_table(name, stored, key, options, not replicated)
-            return Table(self._backend, info)
-        if not isinstance(self._backend, PartitionedBackend):
-            raise UsageError(f"table {name!r}: there are no tables with partitions here")
-        info = existing or self._backend.create_partitioned(name, stored, key, options, division)
+        info = existing or self._router.create_table(name, stored, key, options, division, not replicated)
         try:
-            self._partitions.ready(info, FOUND_PATIENCE_S if is_found else math.inf)
+            if division is not None:
+                self._router.ready(info, FOUND_PATIENCE_S if is_found else math.inf)
         except UnavailableError as error:
             if is_found:
-                return Table(self._partitions, info)
+                return Table(self._router, info)
             raise OutcomeUnknownError(
                 f"table {name!r} is made, and some partitions do not have it yet ({error}): they follow by themselves when they are there; "
                 "open it with table()"
             ) from error
-        return Table(self._partitions, info)
+        return Table(self._router, info)
 
     def table(self, name: str) -> Table:
         """The table `name`. Raises UsageError, with the nearest name, if there is none."""
         check_table_name(name)
-        info = self._backend.find(name)
+        info = self._router.find(name)
         if info is None:
             raise UsageError(f"there is no table {name!r}{nearest(name, [each.name for each in self.tables()])}")
         return self._table_of(info)
@@ -259,12 +255,12 @@ class Database:
         if kept is None or kept.info is not info:
             if len(self._kept) >= TABLES_KEPT_MAX:
                 self._kept.clear()
-            kept = self._kept[info.name] = Table(self._backend if info.partitioning is None else self._partitions, info)
+            kept = self._kept[info.name] = Table(self._router, info)
         return copy.copy(kept)
 
     def tables(self) -> list[TableInfo]:
         """All tables, in order of their names."""
-        return list(self._backend.tables())
+        return list(self._router.tables())
 
     def partitions(self, name: str, *, prefer: Collection[int] | None = None) -> list[PartitionPlace]:
         """Where the partitions of table `name` are now, in order of their numbers; none if it has none.
@@ -286,13 +282,16 @@ class Database:
         info = self.table(name).info
         if prefer is not None:
             numbers = _numbers(info, prefer)
-            if not isinstance(self._backend, LeadingBackend):
+            host, cluster = self._router.host, self._router.cluster
+            if host is None:
                 raise UsageError(
                     f"table {name!r}: prefer= is for a program that embeds a node, and this one is a client of the cluster: call it on "
                     "RaftServer.database of a node in this process, or leave prefer out"
                 )
-            self._backend.prefer(info, numbers)
-        return [] if info.partitioning is None else self._partitions.places(info)
+            host.prefer(info, numbers, None if cluster is None else cluster.order)
+        if info.partitioning is None:
+            return []
+        return [place for place, _ in self._router.partitions(info).places(info.partitioning)]
 
     def led_partitions(self, name: str) -> list[int]:
         """The numbers of those partitions of table `name` that the node in this process leads now, as far as it knows.
@@ -307,17 +306,18 @@ class Database:
             There is no such table, or it has no partitions, or this is a client of the cluster.
         """
         check_table_name(name)
-        backend = self._backend
-        info = backend.find_here(name) if isinstance(backend, LeadingBackend) else None
+        self._router.check_open()
+        host = self._router.host
+        info = None if host is None else host.find_here(name)
         if info is None or info.partitioning is None:
             info = self.table(name).info
         if info.partitioning is None:
             raise UsageError(f"table {name!r} has no partitions that a node could lead")
-        if not isinstance(backend, LeadingBackend):
+        if host is None:
             raise UsageError(
                 f"table {name!r}: no node runs in this process, which is a client of the cluster: partitions() says who leads"
             )
-        return [number for number in range(info.partitioning.count) if backend.leads(info, number)]
+        return [number for number in range(info.partitioning.count) if host.leader(info.group(number))]
 
     def create_index(self, table: str, columns: Sequence[str], *, exist_ok: bool = False, unique: bool = False) -> None:
         """Have the rows of `table` found by `columns`, too: `Table.scan`, SQL and datasets use it by themselves.
@@ -348,7 +348,7 @@ class Database:
                 "with these columns as its key, and write both in one transaction, the second with if_absent=True"
             )
         info = self.table(table).info
-        if exist_ok and (columns := _as_now(with_history(database_of(self._backend), info), columns)) is None:
+        if exist_ok and (columns := _as_now(with_history(self._router, info), columns)) is None:
             return
         if not self._index(info, columns, dropped=False) and not exist_ok:
             raise UsageError(f"table {table!r} has an index of {list(columns)} already: pass exist_ok=True")
@@ -363,15 +363,12 @@ class Database:
 
     def _index(self, info: TableInfo, columns: Sequence[str], *, dropped: bool) -> bool:
         wanted = columns if dropped and not isinstance(columns, str) else check_index(info, columns)
-        return self._backend.index_table(info, wanted, dropped=dropped)
+        return self._router.index_table(info, wanted, dropped=dropped)
 
     def drop_table(self, name: str) -> int:
         """Drop `name` with all its rows. Returns the index at which that is committed and durable."""
         Table._redefined += 1
-        table = self.table(name)
-        with contextlib.suppress(MarbleError), within(DROP_S):  # A table whose writes hang can be dropped, too.
-            table._settle_sent()
-        index = self._partitions.drop_table(table.info)
+        index = self._router.drop_table(self.table(name).info)
         self._kept.pop(name, None)
         return index
 
@@ -384,7 +381,7 @@ class Database:
                 t.write("state", rows)
                 t.write("offsets", offsets)
         """
-        return Transaction(self._partitions, self.table)
+        return Transaction(self._router, self.table)
 
     def lease(
         self,
@@ -432,17 +429,17 @@ class Database:
         if table is None and partition:
             raise UsageError(f"a lease in partition {partition!r} needs the table: pass table=, too")
         if table is None:
-            return self._backend
+            return CatalogLeases(self._router)
         if partition is None:
             partition = table._number if isinstance(table, Table) else 0
         meant = table if isinstance(table, Table) else str(table)
         name = meant if isinstance(meant, str) else meant.name
-        return PartitionLeases(self._partitions, name, lambda: self._meant(meant).whole, partition)
+        return PartitionLeases(self._router, name, lambda: self._meant(meant).whole, partition)
 
     def _meant(self, table: Table | str) -> Table:
         """The table of this database that an argument names."""
         if isinstance(table, Table):
-            return table._check_in(database_of(self._backend), self.table)
+            return table._check_in(self._router, self.table)
         return self.table(table)
 
     def changes(
@@ -483,13 +480,13 @@ class Database:
             raise UsageError("replicated tables and local ones have logs of their own: follow them apart")
         wanted = tuple({info.id: info for info in infos}.values())
         if any(info.partitioning is not None for info in wanted):
-            return follow_together(self._partitions, wanted, since, until, timeout_s, bool(snapshot), bool(before))
+            return follow_together(self._router, wanted, since, until, timeout_s, bool(snapshot), bool(before))
         bounds = (
             cast(int | None, index_in(CATALOG_GROUP, since, "since")),
             cast(int | None, index_in(CATALOG_GROUP, until, "until")),
         )
         request = ChangesRequest(wanted, *bounds, timeout_s, bool(snapshot), before=bool(before))
-        return TablesChanges(self._backend, wanted, request)
+        return TablesChanges(self._router.group_route(wanted[0]), wanted, request)
 
     def sql(self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None) -> pa.Table:
         """Run one SQL statement over the tables, by DuckDB in this process.
@@ -526,14 +523,14 @@ class Database:
 
         with statement():
             try:
-                return run(self._partitions, query, parameters)
+                return run(self._router, query, parameters)
             except UsageError as error:
                 # It is about the query: the way of it through here says nothing, and in a notebook hides the rest.
                 raise error.with_traceback(None) from None
 
     def status(self) -> dict[str, Any]:
         """What the node, or the cluster as far as this client sees it, says of itself."""
-        return self._backend.status()
+        return self._router.status()
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         """Make a copy of all tables as they are on the disk now, while reads and writes go on.
@@ -558,7 +555,7 @@ class Database:
         UnavailableError
             No majority of a cluster says which writes have returned.
         """
-        return self._backend.checkpoint(path)
+        return self._router.checkpoint(path)
 
     def close(self) -> None:
         """Give everything back. Idempotent; later calls on the database and its tables raise UsageError.
@@ -572,8 +569,10 @@ class Database:
         for known in self._leases.valuerefs():
             if (lease := known()) is not None:
                 lease._end()
-        self._partitions.close()
-        self._backend.close()
+        with contextlib.ExitStack() as stack:
+            for end in reversed(self._at_close):
+                stack.callback(end)
+            self._router.close()
 
     def __enter__(self) -> Database:
         return self

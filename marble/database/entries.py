@@ -6,7 +6,7 @@ Rule 1: what fits into one entry is one, and takes effect as a whole.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final, Protocol, runtime_checkable
+from typing import Final
 
 import pyarrow as pa
 
@@ -20,19 +20,9 @@ FRAME_BYTES: Final = 4096
 """Around the rows of an entry, with what Arrow says of its columns; of small entries an eighth."""
 
 
-@runtime_checkable
-class LimitedBackend(Protocol):
-    """A `marble.database.backend.Backend` that knows how large an entry may be."""
-
-    @property
-    def entry_bytes_max(self) -> int:
-        """In bytes of the log."""
-        ...
-
-
-def limit_of(backend: object) -> int:
-    """How large an entry of `backend` may be."""
-    return backend.entry_bytes_max if isinstance(backend, LimitedBackend) else USUAL_BYTES_MAX
+def size_of(batch: pa.RecordBatch) -> int:
+    """The bytes of `batch`, which need not be valid, or a few more. Unlike ``nbytes`` this keeps the GIL."""
+    return bytes_of_buffers(mended(batch))
 
 
 def piece_bytes_max(entry_bytes_max: int) -> int:

@@ -11,16 +11,15 @@ import logging
 import os
 import sys
 import weakref
-from concurrent.futures import Future
 from typing import Final
 
-from marble.database.window import outcome
+from marble._core.router import Pending
 
 KEPT_MIN: Final = 1024
 """Finished writes are forgotten once there are this many, or twice as many as were pending last time."""
 
-# Weak references: a backend holds its pending futures, and finished ones may hold a database through their callbacks.
-_writes: list[weakref.ref[Future[int]]] = []
+# Weak references: a queue holds its pending changes.
+_writes: list[weakref.ref[Pending]] = []
 _prune_at = KEPT_MIN
 os.register_at_fork(after_in_child=_writes.clear)
 
@@ -31,24 +30,25 @@ def wait_at_exit() -> None:
     atexit.register(_finish)
 
 
-def note_pending(write: Future[int]) -> None:
+def note_pending(change: Pending) -> None:
     """Remember a write that the caller does not wait for. Thread-safe."""
     global _prune_at
-    _writes.append(weakref.ref(write))
+    _writes.append(weakref.ref(change))
     if len(_writes) > _prune_at:
         _prune_at = sys.maxsize  # Keeps other threads from pruning too.
         try:
             noted = _writes.copy()  # Other threads may append meanwhile.
-            _writes[: len(noted)] = [each for each in noted if (future := each()) is not None and not future.done()]
+            _writes[: len(noted)] = [each for each in noted if (write := each()) is not None and not write.done]
         finally:
             _prune_at = max(KEPT_MIN, 2 * len(_writes))
 
 
 def _finish() -> None:
-    pending = [future for each in [*_writes] if (future := each()) is not None and not future.done()]
+    pending = [write for each in [*_writes] if (write := each()) is not None and not write.done]
     try:
-        for future in pending:
-            outcome(future)
+        for write in pending:
+            write.join()
+            write.result()
     except BaseException as error:
         logging.getLogger("marble.client").error("a write_async that was pending at exit has failed: %r", error)
         # Python's exit handlers cannot set the status. The C library's run after all of them, and can.

@@ -8,16 +8,16 @@ from dataclasses import replace
 import pyarrow as pa
 
 from marble.database.alteration import Wanted, left_to_do
-from marble.database.backend import HistoryBackend
 from marble.errors import UsageError
 from marble.model.alteration import column_numbers
 from marble.model.schema import TableInfo
+from marble.router.router import Router
 
 
-def with_history(database: object, table: TableInfo) -> TableInfo:
+def with_history(database: Router, table: TableInfo) -> TableInfo:
     """`table` with all its former definitions, as far as `database` tells."""
     *_, oldest = table.definitions
-    if oldest.lineage is None or not isinstance(database, HistoryBackend):
+    if oldest.lineage is None:
         return table
     whole = database.history(table.name)
     told = whole.definitions if whole is not None and whole.is_same_table(table) else ()
@@ -71,7 +71,7 @@ class Replay:
         What ``create_table`` was asked for: the calls begin with the first definition that had these.
     """
 
-    def __init__(self, database: object, columns: pa.Schema) -> None:
+    def __init__(self, database: Router, columns: pa.Schema) -> None:
         self._database = database
         self._columns = columns
         self._known: TableInfo | None = None

@@ -71,16 +71,16 @@ os.register_at_fork(after_in_child=functools.partial(Errands.__init__, _errands,
 
 
 class LeaseKeeper(Protocol):
-    """What decides who has a lease: a `Backend`, or one partition."""
+    """What decides who has a lease: group 0, or one partition."""
 
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
-        """See `Backend.lease`."""
+        """See `marble.router.group.Group.lease`."""
         ...
 
     def await_lease(
         self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0, detached: bool = False
     ) -> bool | Future[int]:
-        """See `Backend.await_lease`."""
+        """See `marble.router.group.Group.await_lease`."""
         ...
 
 

@@ -15,19 +15,19 @@ from typing import Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
-from marble.database.backend import check_count
 from marble.database.beginnings import begin_together
 from marble.database.changes import Changes, Following, NotReady, deadline_of, left_until
-from marble.database.indexes import index_in
 from marble.database.partition_subscriptions import PartitionSubscriptions
-from marble.database.partitions import Partitions
-from marble.database.positions import is_foreign, log_index
-from marble.database.subscription import Subscription
+from marble.database.read_arguments import check_count
 from marble.errors import ForbiddenError, UnauthenticatedError, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest, ChangeStep, change_schema
 from marble.model.followed_ranges import Begin, FollowedRanges
 from marble.model.key_ranges import KeyRanges
 from marble.model.schema import TableInfo
+from marble.router.indexes import index_in
+from marble.router.positions import is_foreign, log_index
+from marble.router.router import Router
+from marble.router.subscription import Subscription
 from marble.runtime.threads import close_with
 
 PARTITION: Final = "_marble_partition"
@@ -101,7 +101,7 @@ Beginning = Callable[[Sequence[int | None], float | None], BegunStreams]
 """Begins behind an index, or None, for each partition, and with a ``timeout_s``."""
 
 
-def begin_each(partitions: Partitions, request: ChangesRequest, until: Sequence[int | None]) -> Beginning:
+def begin_each(router: Router, request: ChangesRequest, until: Sequence[int | None]) -> Beginning:
     """How to follow what `request` names in all partitions, between which no key moves."""
 
     def begin(since: Sequence[int | None], timeout_s: float | None) -> BegunStreams:
@@ -109,7 +109,7 @@ def begin_each(partitions: Partitions, request: ChangesRequest, until: Sequence[
             number: replace(request, since=first, until=last, timeout_s=timeout_s)
             for number, (first, last) in enumerate(zip(since, until, strict=True))
         }
-        return BegunStreams(begin_together(partitions, request.tables[0], requests))
+        return BegunStreams(begin_together(router, request.tables[0], requests))
 
     return begin
 

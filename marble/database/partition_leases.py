@@ -1,4 +1,4 @@
-"""Leases that a partition keeps, so that its transactions can require them."""
+"""The groups that keep leases: group 0, or a partition."""
 
 from __future__ import annotations
 
@@ -7,15 +7,33 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final
 
-from marble.database.partitions import Partitions
-from marble.database.single_rows import Part
 from marble.errors import UsageError
 from marble.model.leases import LeaseRequest
 from marble.model.schema import TableInfo
+from marble.router.route import GroupRoute
+from marble.router.router import Router
 from marble.runtime.deadlines import within
 
 FIND_S: Final = 1.0
 """How long it may take to find the table and its partition, however short the time to wait is."""
+
+
+class CatalogLeases:
+    """Those of group 0: a `marble.database.lease.LeaseKeeper`."""
+
+    def __init__(self, router: Router) -> None:
+        self.keeper_id = id(router)
+        self._router = router
+
+    def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
+        self._router.check_open()
+        return self._router.catalog.lease(request, timeout_s)
+
+    def await_lease(
+        self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0, detached: bool = False
+    ) -> bool | Future[int]:
+        self._router.check_open()
+        return self._router.catalog.await_lease(name, free_s, timeout_s, waited_s, detached)
 
 
 class PartitionLeases:
@@ -23,17 +41,15 @@ class PartitionLeases:
 
     Parameters
     ----------
-    partitions
-        All there are.
     name, find
         What the table is called, and what gives it. That raises UsageError if there is none.
     number
         Which partition of it.
     """
 
-    def __init__(self, partitions: Partitions, name: str, find: Callable[[], TableInfo], number: int) -> None:
-        self.keeper_id = id(partitions), name, repr(number)
-        self._partitions = partitions
+    def __init__(self, router: Router, name: str, find: Callable[[], TableInfo], number: int) -> None:
+        self.keeper_id = id(router), name, repr(number)
+        self._router = router
         self._find = find
         self._number = number
         self._known: TableInfo | None = None
@@ -53,14 +69,15 @@ class PartitionLeases:
         return table
 
     @property
-    def _part(self) -> Part:
+    def _part(self) -> GroupRoute:
+        self._router.check_open()
         table = self._table
         try:
-            return self._partitions.part(table, self._number)
+            return self._router.partitions(table).part(self._number)
         except UsageError:
             # It is the partition's, which stays for the tables that lie there, too.
-            self._known = self._partitions.at_home(table.home)
-            return self._partitions.part(self._table, self._number)
+            self._known = self._router.at_home(table.home)
+            return self._router.partitions(self._table).part(self._number)
 
     @property
     def place(self) -> tuple[int, int]:
@@ -68,13 +85,11 @@ class PartitionLeases:
         return self._table.home, self._number
 
     def lease(self, request: LeaseRequest, timeout_s: float | None) -> int:
-        """See `marble.database.Backend.lease`."""
         with within(math.inf if timeout_s is None else max(timeout_s, FIND_S)):
             part = self._part
-        return part.backend.lease(request, timeout_s)
+        return part.group.lease(request, timeout_s)
 
     def await_lease(
         self, name: str, free_s: float, timeout_s: float, waited_s: float = 0.0, detached: bool = False
     ) -> bool | Future[int]:
-        """See `marble.database.Backend.await_lease`."""
-        return self._part.backend.await_lease(name, free_s, timeout_s, waited_s, detached)
+        return self._part.group.await_lease(name, free_s, timeout_s, waited_s, detached)

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from marble.database.subscription import Subscription, Wake
 from marble.errors import UsageError
 from marble.model.changes import ChangeStep
 from marble.model.key_ranges import KeyRanges
+from marble.router.subscription import Subscription, Wake
 from marble.runtime.threads import Thread
 
 

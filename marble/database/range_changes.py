@@ -7,14 +7,14 @@ from collections.abc import Iterable, Sequence
 from marble.database.beginnings import begin_together
 from marble.database.changes import deadline_of, left_until
 from marble.database.partition_changes import Beginning, BegunStreams
-from marble.database.partitions import Partitions
-from marble.database.subscription import Subscription
 from marble.errors import UsageError
 from marble.model.changes import ChangesRequest
 from marble.model.followed_ranges import NOT_YET, Begin, FollowedRanges, is_restored, unfollowed
 from marble.model.key_ranges import KeyRanges, KeySpan
 from marble.model.refusals import is_dropped
 from marble.model.schema import TableInfo
+from marble.router.router import Router
+from marble.router.subscription import Subscription
 
 
 class FollowedKeys:
@@ -22,14 +22,14 @@ class FollowedKeys:
 
     def __init__(
         self,
-        partitions: Partitions,
+        router: Router,
         table: TableInfo,
         until: Sequence[int | None],
         timeout_s: float | None,
         snapshot: bool,
         before: bool,
     ) -> None:
-        self._partitions = partitions
+        self._router = router
         self._table = table
         self._until = until
         self._deadline = deadline_of(timeout_s)
@@ -49,12 +49,12 @@ class FollowedKeys:
             )
             for number, since in begun
         }
-        return begin_together(self._partitions, self._table, requests)
+        return begin_together(self._router, self._table, requests)
 
     def ranges(self, splits: int) -> KeyRanges:
         known = self._known
         if known is None or known.splits < splits:
-            known = self._known = self._partitions.ranges_after(self._table, splits)
+            known = self._known = self._router.key_routing.after(self._table, splits)
         return known
 
     def begin_now(self) -> dict[int, Subscription]:
@@ -74,23 +74,23 @@ class FollowedKeys:
         return begun
 
 
-def _is_restored_since(partitions: Partitions, table: TableInfo, index: int) -> bool:
+def _is_restored_since(router: Router, table: TableInfo, index: int) -> bool:
     """Whether a restore lies behind this index of partition 0. Of a table that is gone no rows could come instead."""
     try:
-        return is_restored(index, partitions.part(table, 0).backend.status()["applied_index"])
+        return is_restored(index, router.partitions(table).part(0).group.status()["applied_index"])
     except UsageError as error:
         if not is_dropped(error):
             raise
         return False
 
 
-def begin_ranges(partitions: Partitions, request: ChangesRequest, until: Sequence[int | None]) -> Beginning:
+def begin_ranges(router: Router, request: ChangesRequest, until: Sequence[int | None]) -> Beginning:
     """As `marble.database.partition_changes.begin_each`, of a table with ranges of keys."""
     (table,), snapshot = request.tables, request.snapshot
 
     def begin(since: Sequence[int | None], timeout_s: float | None) -> BegunStreams:
-        keys = FollowedKeys(partitions, table, until, timeout_s, snapshot, request.before)
-        if snapshot and since[0] and _is_restored_since(partitions, table, since[0]):
+        keys = FollowedKeys(router, table, until, timeout_s, snapshot, request.before)
+        if snapshot and since[0] and _is_restored_since(router, table, since[0]):
             since = [None] * len(since)
         positions = {number: index or NOT_YET for number, index in enumerate(since)}
         if since[0] is None and not snapshot:

@@ -11,14 +11,13 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble.database.backend import Backend, HoldingBackend, PromptBackend
 from marble.database.rows import OtherTypeError
-from marble.database.sql_changes import AlteredError, Asking, delete, name_among, update
+from marble.database.sql_changes import AlteredError, Apart, Asking, delete, name_among, update
 from marble.database.sql_columns import OTHER_COLUMNS, alike, in_sql, scan_for_sql
 from marble.database.sql_inserts import RepeatedKeyError, append, insert
 from marble.database.sql_returning import Returned
@@ -28,6 +27,7 @@ from marble.errors import REFUSALS, InvariantError, MarbleError, OutcomeUnknownE
 from marble.model.batches import Batches, BrokenScanError
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, nearest
+from marble.router.router import Router
 from marble.sql.clock import one_time
 from marble.sql.engine import Ask, Parameters, Session, query
 from marble.sql.naming import named_tables
@@ -53,31 +53,38 @@ _NO_TABLE: Final = re.compile(r"(?P<said>Table with name (?P<name>.+) does not e
 
 
 def run(
-    backend: Backend, text: str, parameters: Parameters, ask: Ask = query, returned_bytes_max: int | None = None
+    router: Router,
+    text: str,
+    parameters: Parameters,
+    ask: Ask = query,
+    returned_bytes_max: int | None = None,
+    apart: Apart = None,
 ) -> pa.Table:
     """What `marble.database.Database.sql` returns, by way of `ask`. A change that is to return more bytes is refused."""
     parameters = exact(parameters)
     statement = read_statement(text, parameters)
     if isinstance(statement, Select):
-        return _run_query(backend, statement.text, parameters, ask)
-    return _run_change(backend, statement, parameters, ask, returned_bytes_max)
+        return _run_query(router, statement.text, parameters, ask)
+    return _run_change(router, statement, parameters, ask, returned_bytes_max, apart)
 
 
-def _run_query(backend: Backend, text: str, parameters: Parameters, ask: Ask) -> pa.Table:
+def _run_query(router: Router, text: str, parameters: Parameters, ask: Ask) -> pa.Table:
     """Once more if a table was altered between the look at its columns and its scan."""
     try:
-        return read(backend, backend.tables(), text, parameters, ask)
+        return read(router, router.tables(), text, parameters, ask)
     except UsageError as error:
         if OTHER_COLUMNS not in str(error):
             raise
-    return read(backend, backend.tables(), text, parameters, ask)
+    return read(router, router.tables(), text, parameters, ask)
 
 
-def run_each(backend: Backend, text: str, rows: pa.Table, ask: Ask, returned_bytes_max: int) -> list[pa.Table]:
+def run_each(
+    router: Router, text: str, rows: pa.Table, ask: Ask, returned_bytes_max: int, apart: Apart
+) -> list[pa.Table]:
     """As `run`, for each of `rows` of parameters. Where these are what is inserted, many share a run and its answer."""
 
     def one_by_one(some: pa.Table) -> list[pa.Table]:
-        return [run(backend, text, row, ask, returned_bytes_max) for row in zip(*some.columns, strict=True)]
+        return [run(router, text, row, ask, returned_bytes_max, apart) for row in zip(*some.columns, strict=True)]
 
     unknown = [None] * rows.num_columns
     statement = read_statement(text, unknown)
@@ -86,7 +93,7 @@ def run_each(backend: Backend, text: str, rows: pa.Table, ask: Ask, returned_byt
     found = []
     for piece in map(pa.table, pieces(rows.schema, rows.combine_chunks().to_batches(), TOGETHER_BYTES_MAX)):
         try:
-            found.append(_run_change(backend, statement, unknown, ask, returned_bytes_max, piece.select(places)))
+            found.append(_run_change(router, statement, unknown, ask, returned_bytes_max, apart, piece.select(places)))
         except RepeatedKeyError, OtherTypeError:
             # Nothing was done. Alone, a row follows the one before, and DuckDB chooses the types of its values.
             found += one_by_one(piece)
@@ -95,22 +102,23 @@ def run_each(backend: Backend, text: str, rows: pa.Table, ask: Ask, returned_byt
 
 @one_time()
 def _run_change(
-    backend: Backend,
+    router: Router,
     statement: Insert | Update | Delete,
     parameters: Parameters,
     ask: Ask,
     returned_bytes_max: int | None,
+    apart: Apart,
     inserted: pa.Table | None = None,
 ) -> pa.Table:
     """The answer of a change. `inserted`: the rows of its query, if they are known."""
     for left in reversed(range(ATTEMPTS)):
-        known = backend.tables()
-        table = Table(backend, _target(known, statement))
+        known = router.tables()
+        table = Table(router, _target(known, statement))
         returned = _returned(table.info, statement, ask, returned_bytes_max)
-        all_tables = partial(read, backend, known, ask=ask) if inserted is None else lambda *_: inserted
-        asking = Asking(all_tables, parameters, ask, returned, one_row_each=inserted is not None)
+        all_tables = partial(read, router, known, ask=ask) if inserted is None else lambda *_: inserted
+        asking = Asking(all_tables, parameters, ask, returned, one_row_each=inserted is not None, apart=apart)
         try:
-            index = _change(backend, table, statement, asking)
+            index = _change(router, table, statement, asking)
         except AlteredError:
             if asking.made or left == 0:
                 raise UsageError(
@@ -127,31 +135,30 @@ def _run_change(
     raise InvariantError("the last attempt returns or raises")
 
 
-def _change(backend: Backend, table: Table, statement: Insert | Update | Delete, asking: Asking) -> int | None:
-    table._settle_abandoned()
-    table._settle_sent()
+def _change(router: Router, table: Table, statement: Insert | Update | Delete, asking: Asking) -> int | None:
+    router.drain()  # It reads first, and must see this thread's pending writes.
     if isinstance(statement, Delete):
-        return delete(backend, table, statement, asking)
+        return delete(router, table, statement, asking)
     if isinstance(statement, Update):
-        return update(backend, table, statement, asking)
-    return insert(backend, table, statement, asking)
+        return update(router, table, statement, asking)
+    return insert(router, table, statement, asking)
 
 
-def ingest(backend: Backend, info: TableInfo, rows: pa.RecordBatch) -> None:
+def ingest(router: Router, info: TableInfo, rows: pa.RecordBatch, apart: Apart) -> None:
     """Add `rows` to a table, as a plain ``insert`` does."""
     try:
-        append(backend, Table(backend, info), pa.table(rows), Asking(lambda *_: pa.table(rows), None, query))
+        append(router, Table(router, info), pa.table(rows), Asking(lambda *_: pa.table(rows), None, query, apart=apart))
     except AlteredError:
         raise UsageError(
             f"table {info.name!r} was altered during the ingestion: ingest the remaining rows again"
         ) from None
 
 
-def described(backend: Backend, text: str, parameters: Parameters, ask: Ask) -> pa.Schema:
+def described(router: Router, text: str, parameters: Parameters, ask: Ask) -> pa.Schema:
     """The columns that a change answers with, which is not made."""
     statement = read_statement(text, parameters)
     assert not isinstance(statement, Select)
-    returned = _returned(_target(backend.tables(), statement), statement, ask, None)
+    returned = _returned(_target(router.tables(), statement), statement, ask, None)
     return pa.schema([("index", pa.int64())]) if returned is None else returned.table().schema
 
 
@@ -167,8 +174,23 @@ def _returned(info: TableInfo, statement: Insert | Update | Delete, ask: Ask, by
 # -- reading -----------------------------------------------------------------------------------------------------------
 
 
+class _ReadRoute(NamedTuple):
+    """The part of a `Route` that a dataset needs."""
+
+    table: TableInfo
+    scan: Callable[[ScanRequest], Batches]
+    plain: None = None
+
+
+def _scan(router: Router, table: TableInfo, request: ScanRequest) -> Batches:
+    return router.route(table).scan(request)
+
+
 class _Reads:
-    """The part of a `Backend` that queries need: scans, at one index if there are several. For one query at a time."""
+    """The part of a `Router` that queries need: scans, at one index if there are several. For one query at a time."""
+
+    entry_bytes_max = 0
+    timeout_s = None
 
     def __init__(self, tables: Sequence[TableInfo]) -> None:
         self._tables = {info.name: info for info in tables}  # Local tables count ids by themselves.
@@ -179,18 +201,21 @@ class _Reads:
 
     @contextlib.contextmanager
     def of(
-        self, backend: Backend, tables: Sequence[TableInfo], *, once: bool, repeatable: bool, ordered_if_few: bool
+        self, router: Router, tables: Sequence[TableInfo], *, once: bool, repeatable: bool, ordered_if_few: bool
     ) -> Iterator[None]:
         """One attempt at a query."""
         self.failure, self._repeatable, self._ordered_if_few = None, repeatable, ordered_if_few
         with contextlib.ExitStack() as held:
-            self._read = backend.scan if once or not isinstance(backend, HoldingBackend) else backend.hold(tables, held)
+            self._read = partial(_scan, router) if once else router.hold(tables, held)
             try:
                 yield
             finally:
                 self._read = None
 
-    def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
+    def route(self, table: TableInfo) -> _ReadRoute:
+        return _ReadRoute(table, partial(self._scan, table))
+
+    def _scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         if self._read is None:
             raise UsageError("the query whose tables these are is over")
         request = replace(request, repeatable=self._repeatable, ordered_if_few=self._ordered_if_few)
@@ -214,12 +239,12 @@ class _Reads:
 class _Asker:
     """Answers queries that may know `tables` of one database, and read those of them that are `meant`, one at a time."""
 
-    def __init__(self, backend: Backend, tables: Sequence[TableInfo], meant: Sequence[TableInfo], ask: Ask) -> None:
+    def __init__(self, router: Router, tables: Sequence[TableInfo], meant: Sequence[TableInfo], ask: Ask) -> None:
         self.tables, self.meant = list(tables), list(meant)
         self.reads = _Reads(tables)
         self._datasets = {
-            info.name: Table(cast(Backend, self.reads), in_sql(info)).dataset(
-                dictionary_columns=_repeating(backend, info) if info in self.meant else []
+            info.name: Table(cast(Router, self.reads), in_sql(info)).dataset(
+                dictionary_columns=_repeating(router, info) if info in self.meant else []
             )
             for info in tables
         }
@@ -236,36 +261,36 @@ class _Asker:
         return self._session.query(text, parameters)
 
 
-def _repeating(backend: Backend, table: TableInfo) -> list[str]:
+def _repeating(router: Router, table: TableInfo) -> list[str]:
     """Columns whose texts repeat, going by the table's first rows: DuckDB groups and joins by dictionaries several times as fast.
 
     None where asking takes a journey.
     """
     texts = [field.name for field in table.schema if is_text(field.type) and field.name not in table.key]
-    if not texts or not isinstance(backend, PromptBackend) or not backend.is_prompt(table, "local"):
+    if not texts or not router.route(table).is_prompt("local"):
         return []
-    rows = Table(backend, table).scan(texts, limit=SAMPLE_ROWS, consistency="local").to_table()
+    rows = Table(router, table).scan(texts, limit=SAMPLE_ROWS, consistency="local").to_table()
     few = len(rows) // 8
     return [name for name in texts if pc.count_distinct(rows.column(name)).as_py() < few]
 
 
-_idle: weakref.WeakKeyDictionary[Backend, list[_Asker]] = weakref.WeakKeyDictionary()
+_idle: weakref.WeakKeyDictionary[Router, list[_Asker]] = weakref.WeakKeyDictionary()
 """Without a lock, which a forked child could find taken for ever: each step on a list is one for the interpreter."""
 
 
-def _take(backend: Backend, tables: Sequence[TableInfo], meant: Sequence[TableInfo], ask: Ask) -> _Asker:
+def _take(router: Router, tables: Sequence[TableInfo], meant: Sequence[TableInfo], ask: Ask) -> _Asker:
     """One that nobody uses, for these tables."""
-    idle = _idle.get(backend, []) if ask is query else []
+    idle = _idle.get(router, []) if ask is query else []
     for asker in list(idle):
         if (asker.tables, asker.meant) == (tables, meant) and asker.is_usable:
             with contextlib.suppress(ValueError):  # Another thread was faster.
                 idle.remove(asker)
                 return asker
-    return _Asker(backend, tables, meant, ask)
+    return _Asker(router, tables, meant, ask)
 
 
-def _give_back(backend: Backend, asker: _Asker) -> None:
-    idle = _idle.setdefault(backend, [])
+def _give_back(router: Router, asker: _Asker) -> None:
+    idle = _idle.setdefault(router, [])
     idle.append(asker)
     del idle[:-SESSIONS_MAX]
 
@@ -288,7 +313,7 @@ def _with_nearest(error: UsageError, tables: Sequence[TableInfo]) -> UsageError:
     return UsageError(_NO_TABLE.sub(hint, str(error)))
 
 
-def read(backend: Backend, tables: Sequence[TableInfo], text: str, parameters: Parameters, ask: Ask) -> pa.Table:
+def read(router: Router, tables: Sequence[TableInfo], text: str, parameters: Parameters, ask: Ask) -> pa.Table:
     """The rows of a query over `tables`, all at one index."""
     named = named_tables(text, [info.name for info in tables])
     meant = tables if named.tables is None else [info for info in tables if info.name.lower() in named.tables]
@@ -299,9 +324,9 @@ def read(backend: Backend, tables: Sequence[TableInfo], text: str, parameters: P
         named.tables is not None and not named.repeats and sum(named.tables[info.name.lower()] for info in meant) <= 1
     )
     ordered_if_few = any(info.partitioning is not None for info in meant) and ignores_order(text)
-    asker = _take(backend, known, meant, ask)
+    asker = _take(router, known, meant, ask)
     for attempt in range(1, ATTEMPTS + 1):
-        with asker.reads.of(backend, meant, once=once, repeatable=attempt == 1, ordered_if_few=ordered_if_few):
+        with asker.reads.of(router, meant, once=once, repeatable=attempt == 1, ordered_if_few=ordered_if_few):
             try:
                 found = asker.ask(text, parameters)
             except UsageError as error:
@@ -318,6 +343,6 @@ def read(backend: Backend, tables: Sequence[TableInfo], text: str, parameters: P
                 continue
         # A pivot leaves a temporary type in its connection.
         if ask is query and PIVOT.search(text) is None:
-            _give_back(backend, asker)  # Only now: the next query may take it at once.
+            _give_back(router, asker)  # Only now: the next query may take it at once.
         return found
     raise InvariantError("the last attempt returns or raises")

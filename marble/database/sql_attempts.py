@@ -19,10 +19,9 @@ import pyarrow as pa
 from marble._core.rows import KeyCodec
 from marble._core.threads import assigned
 from marble.database.arguments import key_batch
-from marble.database.backend import Backend
-from marble.database.table import database_of
 from marble.errors import ConditionError
 from marble.model.schema import TableInfo
+from marble.router.router import Router
 from marble.runtime.deadlines import left_s
 from marble.runtime.threads import Event
 from marble.runtime.waiting_lines import WaitingLines
@@ -88,10 +87,10 @@ def first_row(info: TableInfo, parts: Sequence[pa.RecordBatch]) -> Hashable:
     return info.name, *(key for each in keys for key in KeyCodec(info.key_schema).encode(each).to_pylist())
 
 
-def attempted(backend: Backend, change: Callable[[], int | None], row: Hashable = None) -> int | None:
+def attempted(router: Router, change: Callable[[], int | None], row: Hashable = None) -> int | None:
     """What the step `change` returns, which is called again while it is overtaken and there is time. `row`: see `first_row`."""
-    attempts, deadline = 0, time.monotonic() + (getattr(backend, "timeout_s", None) or math.inf)
-    with one_turn(database_of(backend)) as turn:
+    attempts, deadline = 0, time.monotonic() + (router.timeout_s or math.inf)
+    with one_turn(router) as turn:
         while True:
             turn.wait(row, deadline)
             try:

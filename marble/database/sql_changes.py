@@ -17,20 +17,21 @@ import numpy as np
 import pyarrow as pa
 
 from marble.database.arguments import key_batch, one_batch, row_batch
-from marble.database.backend import Backend, DividingBackend, GatheringBackend, KeysApartError
-from marble.database.entries import fits, limit_of
+from marble.database.entries import fits
 from marble.database.sql_adjustments import adjustment
 from marble.database.sql_attempts import attempted, first_row
 from marble.database.sql_columns import check_told_apart, in_sql, key_value, rows_in_sql, stored
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
 from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column
-from marble.database.window import outcome, outcome_if
+from marble.database.window import commit
 from marble.errors import ConditionError, UsageError
 from marble.model.conditions import ConditionKind, same_values
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
 from marble.model.selection import filter_rows, take_rows
+from marble.router.route import KeysApartError
+from marble.router.router import Router
 from marble.sql.calls import begin_change
 from marble.sql.engine import Ask, Parameters
 from marble.sql.statements import ROW, Delete, Rows, Update, quoted
@@ -39,6 +40,10 @@ from marble.types import EntryKind
 
 class AlteredError(Exception):
     """The table has other columns than when the statement began. Nobody outside hears of it."""
+
+
+type Apart = Callable[[], None] | None
+"""Given where the changes of a call are gathered into one entry: makes those so far, and each later one by itself."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -55,6 +60,7 @@ class Asking:
     returned: Returned | None = None
     made: list[int] = dataclasses.field(default_factory=list)
     one_row_each: bool = False
+    apart: Apart = None
 
 
 def name_among(wanted: str, known: Sequence[str], what: str) -> str:
@@ -67,7 +73,7 @@ def name_among(wanted: str, known: Sequence[str], what: str) -> str:
     return found[0]
 
 
-def delete(backend: Backend, table: Table, statement: Delete, asking: Asking) -> int | None:
+def delete(router: Router, table: Table, statement: Delete, asking: Asking) -> int | None:
     """Delete rows, and return the index at which they are gone; None if there are none."""
     # Parameters without a use are refused by the other way: a condition may have been forgotten.
     if not (statement.rows.condition or asking.parameters) and asking.returned is None:
@@ -78,20 +84,20 @@ def delete(backend: Backend, table: Table, statement: Delete, asking: Asking) ->
     if keys is not None and asking.returned is None:
         begin_change()
         batch = key_batch(table.info, keys) if table.partitions else None
-        if batch is not None and batch.num_rows > 1 and fits(batch, limit_of(backend)):
-            return outcome(backend.change([TableChange(EntryKind.DELETE, table.info, batch)]))  # In all, or none.
+        if batch is not None and batch.num_rows > 1 and fits(batch, router.entry_bytes_max):
+            return commit(router, [TableChange(EntryKind.DELETE, table.info, batch)])  # In all, or none.
         return table.delete(keys)
-    change = _Change(backend, table, statement.rows, (), asking)
+    change = _Change(router, table, statement.rows, (), asking)
     return change.of_found() if keys is None else change.of_all(key_batch(table.info, keys))
 
 
-def update(backend: Backend, table: Table, statement: Update, asking: Asking) -> int | None:
+def update(router: Router, table: Table, statement: Update, asking: Asking) -> int | None:
     """Write rows with new values, and return the index at which they are there; None if there are none."""
     what, info = f"update {table.name}", table.info
     check_told_apart(info, (*statement.columns, *statement.rows.named))
     columns = changeable(info, statement.columns, what)
     alone = None
-    if asking.returned is None and not isinstance(backend, GatheringBackend):
+    if asking.returned is None and asking.apart is None:
         alone = adjustment(
             info,
             statement,
@@ -101,17 +107,17 @@ def update(backend: Backend, table: Table, statement: Update, asking: Asking) ->
     if alone is not None:
         # If a number is too large, the usual way does it, or says what is wrong.
         with contextlib.suppress(UsageError):
-            return _adjust(backend, *alone)
-    change = _Change(backend, table, statement.rows, columns, asking)
+            return _adjust(router, *alone)
+    change = _Change(router, table, statement.rows, columns, asking)
     keys = _keys(table, statement.rows.equal or (), what)
     return change.of_found() if keys is None else change.of_all(key_batch(info, keys))
 
 
-def _adjust(backend: Backend, change: TableChange, conditions: Sequence[TableCondition]) -> int | None:
+def _adjust(router: Router, change: TableChange, conditions: Sequence[TableCondition]) -> int | None:
     """Make `change` by an entry that is judged where it is applied; None if the row is not there, or another one than is wanted."""
     begin_change()
     try:
-        return outcome(backend.change([change], conditions))
+        return router.run(router.change([change], conditions))
     except ConditionError:
         return None
 
@@ -133,9 +139,9 @@ def changeable(info: TableInfo, wanted: Sequence[str], what: str) -> list[str]:
 class _Change:
     """One change of rows of a table: new values for `columns`, or their deletion if there are none."""
 
-    def __init__(self, backend: Backend, table: Table, rows: Rows, columns: Sequence[str], asking: Asking) -> None:
-        self._backend = backend
-        self._entry_bytes_max = table._entry_bytes_max
+    def __init__(self, router: Router, table: Table, rows: Rows, columns: Sequence[str], asking: Asking) -> None:
+        self._router = router
+        self._entry_bytes_max = router.entry_bytes_max
         self._table = table
         self._info = table.info
         self._rows = rows
@@ -171,11 +177,11 @@ class _Change:
         return self._change(self._divided(keys), None)
 
     def _divided(self, keys: pa.RecordBatch) -> Sequence[pa.RecordBatch]:
-        return self._backend.divide(self._info, keys) if isinstance(self._backend, DividingBackend) else [keys]
+        return self._router.route(self._info).divide(keys)
 
     def _apart(self) -> None:
-        if isinstance(self._backend, GatheringBackend):
-            self._backend.apart()
+        if self._asking.apart is not None:
+            self._asking.apart()
 
     def _change(self, parts: Sequence[pa.RecordBatch], bytes_max: int | None) -> int | None:
         """Change the rows with the keys in `parts`, each of one partition: all, or if they have more than `bytes_max`, fewer at a time."""
@@ -188,9 +194,9 @@ class _Change:
                 read = sum(plan.nbytes for plan in plans)
                 if read > bytes_max or not all(plan.fits(self._entry_bytes_max) for plan in plans):
                     fewer.extend(_cut(parts, read // bytes_max + 2))
-            return None if fewer else make(self._backend, plans, self._asking)
+            return None if fewer else make(self._router, plans, self._asking)
 
-        index = attempted(self._backend, change, first_row(self._info, parts))
+        index = attempted(self._router, change, first_row(self._info, parts))
         if not fewer:
             return index
         # Not within an attempt: the next one would change again what is done.
@@ -199,7 +205,7 @@ class _Change:
 
     def _plans(self, parts: Sequence[pa.RecordBatch]) -> list[Plan]:
         """What is to be done with the rows that have these keys."""
-        reads = read_parts(self._backend, self._info, parts)
+        reads = read_parts(self._router, self._info, parts)
         there = [filter_rows(read.rows, read.rows.column(self._info.key[0]).is_valid()) for read in reads]
         found = zip(judged(self._info, self._rows, there, self._asking), reads, strict=True)
         return [self._plan(rows, values, read.at) for (rows, values), read in found if rows.num_rows]
@@ -259,27 +265,26 @@ class Read(NamedTuple):
     at: int
 
 
-def read_rows(backend: Backend, info: TableInfo, keys: pa.RecordBatch) -> tuple[pa.RecordBatch, int]:
+def read_rows(router: Router, info: TableInfo, keys: pa.RecordBatch) -> tuple[pa.RecordBatch, int]:
     """The rows with these keys, and the index of their state. Raises AlteredError: written in former columns, they would lose values."""
-    rows, index = backend.get_many_indexed(info, keys, "linearizable", None)
+    rows, index = router.route(info).get_many_indexed(keys, "linearizable", None)
     if (rows.schema.names, rows.schema.types) != (info.schema.names, info.schema.types):
         raise AlteredError
     return rows, index
 
 
-def read_parts(backend: Backend, info: TableInfo, parts: Sequence[pa.RecordBatch]) -> list[Read]:
+def read_parts(router: Router, info: TableInfo, parts: Sequence[pa.RecordBatch]) -> list[Read]:
     """The rows with the keys of `parts`, each of which was of one partition. Its range of keys may have split since."""
     found = []
     for part in parts:
         try:
-            found.append(Read(part, *read_rows(backend, info, key_batch(info, part.select(list(info.key))))))
+            found.append(Read(part, *read_rows(router, info, key_batch(info, part.select(list(info.key))))))
         except KeysApartError:
-            assert isinstance(backend, DividingBackend)
-            found += read_parts(backend, info, backend.divide(info, part))
+            found += read_parts(router, info, router.route(info).divide(part))
     return found
 
 
-def make(backend: Backend, plans: Sequence[Plan], asking: Asking) -> int | None:
+def make(router: Router, plans: Sequence[Plan], asking: Asking) -> int | None:
     """Carry out all `plans`, and return the index; None: there are none. Raises ConditionError if nothing was done."""
     if not plans:
         return None
@@ -287,20 +292,20 @@ def make(backend: Backend, plans: Sequence[Plan], asking: Asking) -> int | None:
     conditions = [condition for plan in plans for condition in plan.conditions]
     rows = [batch for plan in plans for batch in plan.rows]
     answers = [] if asking.returned is None else [asking.returned.of(pa.concat_batches(rows))]
-    _check_not_altered(backend, changes, conditions)
+    _check_not_altered(router, changes, conditions)
     begin_change()
-    index = outcome_if(backend.change(changes, conditions), conditions)
+    index = commit(router, changes, conditions)
     asking.made.append(index)
     if asking.returned is not None:
         asking.returned.add(answers)
     return index
 
 
-def _check_not_altered(backend: Backend, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> None:
+def _check_not_altered(router: Router, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> None:
     """Raise AlteredError if rows are written back that may have been read in other columns of the same names and types."""
     info = changes[0].table
     if changes[0].kind is EntryKind.WRITE and any(each.kind is ConditionKind.UNCHANGED for each in conditions):
-        present = backend.find(info.name)
+        present = router.find(info.name)
         if present is not None and present.is_same_table(info) and present.id != info.id:
             raise AlteredError
 

@@ -18,7 +18,6 @@ import pyarrow.compute as pc
 
 from marble._core.rows import KeyCodec
 from marble.database.arguments import absence, key_batch, one_batch, row_batch
-from marble.database.backend import Backend, DividingBackend, GatheringBackend
 from marble.database.entries import fits, piece_bytes_max
 from marble.database.sql_attempts import attempted, first_row
 from marble.database.sql_changes import (
@@ -44,6 +43,7 @@ from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, expired_rows
 from marble.model.selection import filter_rows, take_rows
 from marble.model.table_options import expired_until
+from marble.router.router import Router
 from marble.sql.calls import begin_change
 from marble.sql.engine import Parameters
 from marble.sql.parameters import parameter_names, values_for
@@ -58,16 +58,16 @@ class RepeatedKeyError(UsageError):
     """Several rows of one statement would change the same one. Nothing was done."""
 
 
-def insert(backend: Backend, table: Table, statement: Insert, asking: Asking) -> int | None:
+def insert(router: Router, table: Table, statement: Insert, asking: Asking) -> int | None:
     """Write the rows of a query, and return the index at which they are there; None if there was nothing to write."""
     info, conflict = table.info, statement.conflict
     if asking.returned is not None and (info.options.filled or info.options.merge):
         raise UsageError(f"insert into {table.name}: marble itself computes some columns: ask for the rows afterwards")
     if conflict is None:
-        return append(backend, table, _inserted(table, statement, asking, asking.parameters), asking)
+        return append(router, table, _inserted(table, statement, asking, asking.parameters), asking)
     if conflict.replaces:
-        return _replace(backend, table, _inserted(table, statement, asking, asking.parameters), asking)
-    change = _Conflicting(backend, table, conflict, asking)
+        return _replace(router, table, _inserted(table, statement, asking, asking.parameters), asking)
+    change = _Conflicting(router, table, conflict, asking)
     rows = _inserted(table, statement, asking, values_for(statement.query, asking.parameters))
     if rows.num_rows == 0:
         return None
@@ -79,7 +79,7 @@ def insert(backend: Backend, table: Table, statement: Insert, asking: Asking) ->
     return change.of_all(filter_rows(batch, pc.invert(repeats)))
 
 
-def append(backend: Backend, table: Table, rows: pa.Table, asking: Asking) -> int | None:
+def append(router: Router, table: Table, rows: pa.Table, asking: Asking) -> int | None:
     """Execute a plain ``insert`` of `rows`. A duplicate key raises ConditionError, unless the table has merge operators."""
     info = table.info
     if rows.num_rows == 0:
@@ -88,17 +88,17 @@ def append(backend: Backend, table: Table, rows: pa.Table, asking: Asking) -> in
         return _write(table, rows, asking)
     batch = _completed(info, _as_batch(rows))
     check_distinct(info, batch)
-    steps = _steps(backend, table, batch)
+    steps = _steps(router, table, batch)
     # The condition of a step covers neither later steps nor rows that this call has gathered.
-    if len(steps) > 1 or isinstance(backend, GatheringBackend):
+    if len(steps) > 1 or asking.apart is not None:
         for step in steps:
-            _check_absent(backend, info, step)
-    _separate(backend, steps)
+            _check_absent(router, info, step)
+    _separate(asking, steps)
     indexes: list[int | None] = []
     for step in steps:
         plans = [Plan([TableChange(EntryKind.WRITE, info, part)], [absence(info, part)], [part]) for part in step]
         try:
-            indexes.append(make(backend, plans, asking))
+            indexes.append(make(router, plans, asking))
         except ConditionError as error:
             if indexes:
                 raise OutcomeUnknownError(
@@ -117,9 +117,9 @@ def check_distinct(info: TableInfo, rows: pa.RecordBatch) -> None:
         )
 
 
-def _check_absent(backend: Backend, info: TableInfo, parts: Sequence[pa.RecordBatch]) -> None:
+def _check_absent(router: Router, info: TableInfo, parts: Sequence[pa.RecordBatch]) -> None:
     """Raise ConditionError if the table has a row with one of the keys in `parts`."""
-    for read in read_parts(backend, info, parts):
+    for read in read_parts(router, info, parts):
         if (found := filter_rows(read.rows, _living(info, read.rows, by_clock=True))).num_rows:
             error = explained(failed(0, info, found.select(info.key), found, "there is a row"), [info])
             raise ConditionError(f"duplicate key: {error}. {_REMEDY}", row=error.row)
@@ -130,7 +130,7 @@ def _key_text(info: TableInfo, rows: pa.RecordBatch) -> str:
     return values[0] if len(values) == 1 else f"({', '.join(values)})"
 
 
-def _replace(backend: Backend, table: Table, rows: pa.Table, asking: Asking) -> int | None:
+def _replace(router: Router, table: Table, rows: pa.Table, asking: Asking) -> int | None:
     """Execute ``insert or replace`` as DuckDB does: a row keeps the columns that `rows` lack, and the first of equal keys wins."""
     info = table.info
     if info.options.merge:
@@ -152,7 +152,7 @@ def _replace(backend: Backend, table: Table, rows: pa.Table, asking: Asking) -> 
         batch = filter_rows(batch, pc.invert(_repeats(info, batch)))
     if not kept:
         return _write(table, pa.table(batch), asking)
-    return _Conflicting(backend, table, Conflict((), tuple(named), replaces=True), asking).of_all(batch)
+    return _Conflicting(router, table, Conflict((), tuple(named), replaces=True), asking).of_all(batch)
 
 
 def _as_batch(rows: pa.Table) -> pa.RecordBatch:
@@ -177,10 +177,10 @@ def _repeats(info: TableInfo, rows: pa.RecordBatch) -> pa.BooleanArray:
     return pa.array(np.diff(np.maximum.accumulate(codes), prepend=-1) == 0)
 
 
-def _steps(backend: Backend, table: Table, rows: pa.RecordBatch) -> list[Sequence[pa.RecordBatch]]:
+def _steps(router: Router, table: Table, rows: pa.RecordBatch) -> list[Sequence[pa.RecordBatch]]:
     """`rows` as atomic steps, each with one batch per partition. There is one step unless the rows exceed the size limits."""
-    info, limit = table.info, table._entry_bytes_max
-    parts = backend.divide(info, rows) if isinstance(backend, DividingBackend) else [rows]
+    info, limit = table.info, router.entry_bytes_max
+    parts = router.route(info).divide(rows)
     # The condition repeats the keys in the log entry.
     fit = all(fits(part, limit, part.select(info.key).nbytes) for part in parts)
     if fit and rows.nbytes <= ENTRY_BYTES_MAX and rows.num_rows <= ENTRY_ROWS_MAX:
@@ -188,9 +188,9 @@ def _steps(backend: Backend, table: Table, rows: pa.RecordBatch) -> list[Sequenc
     return [[step] for part in parts for step in pieces(part.schema, [part], piece_bytes_max(limit))]
 
 
-def _separate(backend: Backend, steps: Sequence[object]) -> None:
-    if len(steps) > 1 and isinstance(backend, GatheringBackend):
-        backend.apart()
+def _separate(asking: Asking, steps: Sequence[object]) -> None:
+    if len(steps) > 1 and asking.apart is not None:
+        asking.apart()
 
 
 def _living(info: TableInfo, rows: pa.RecordBatch, *, by_clock: bool) -> pa.BooleanArray:
@@ -272,8 +272,8 @@ def _rows_of(table: Table, statement: Insert, rows: pa.Table) -> pa.Table:
 class _Conflicting:
     """Rows for a table that may have others with their keys, which `conflict` decides about."""
 
-    def __init__(self, backend: Backend, table: Table, conflict: Conflict, asking: Asking) -> None:
-        self._backend = backend
+    def __init__(self, router: Router, table: Table, conflict: Conflict, asking: Asking) -> None:
+        self._router = router
         self._table = table
         self._info = info = table.info
         self._conflict = conflict
@@ -296,22 +296,22 @@ class _Conflicting:
 
     def of_all(self, rows: pa.RecordBatch) -> int | None:
         """Write `rows`: all of them, or none, unless there are many."""
-        steps = _steps(self._backend, self._table, rows)
-        _separate(self._backend, steps)
+        steps = _steps(self._router, self._table, rows)
+        _separate(self._asking, steps)
         return last_of(
-            [attempted(self._backend, partial(self._write, step), first_row(self._info, step)) for step in steps]
+            [attempted(self._router, partial(self._write, step), first_row(self._info, step)) for step in steps]
         )
 
     def _write(self, parts: Sequence[pa.RecordBatch]) -> int | None:
         try:
-            return make(self._backend, self._plans(parts), self._asking)
+            return make(self._router, self._plans(parts), self._asking)
         except ConditionError:
             self._log_was_quiet = False
             raise
 
     def _plans(self, parts: Sequence[pa.RecordBatch]) -> list[Plan]:
         """What is to be done with these rows."""
-        reads = read_parts(self._backend, self._info, parts)
+        reads = read_parts(self._router, self._info, parts)
         known = [_living(self._info, read.rows, by_clock=self._log_was_quiet) for read in reads]
         return [
             plan for plan in map(self._plan, reads, known, self._changed(reads, known), strict=True) if plan.changes

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 from dataclasses import replace
@@ -23,8 +23,8 @@ from uuid import UUID
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.plain import checked_table
-from marble._core.rows import bytes_of_buffers, columns_in, copied, first_row, key_bounds
+from marble._core.router import Pending
+from marble._core.rows import columns_in, copied, first_row, key_bounds
 from marble.database.alteration import Wanted, alteration_of, left_to_do, not_added
 from marble.database.arguments import (
     absence,
@@ -38,42 +38,31 @@ from marble.database.arguments import (
     sole_batch,
     without_uuids,
 )
-from marble.database.backend import (
-    Backend,
-    Consistency,
-    CountingBackend,
-    FirstWriter,
-    QueueingBackend,
-    TableWriter,
-    WaitingBackend,
-    WritingBackend,
-    check_consistency,
-    check_count,
-    check_scan,
-    row_reader,
-)
 from marble.database.changes import Changes
-from marble.database.entries import USUAL_BYTES_MAX, LimitedBackend, fits, parts
+from marble.database.entries import fits, parts, size_of
 from marble.database.exit_writes import note_pending
 from marble.database.history import Replay, at_entry
-from marble.database.indexes import GroupIndexes, following, index_in
-from marble.database.key_routing import FIRST, index_of
 from marble.database.partition_changes import PartitionChanges, begin_each, is_of_another, positions
-from marble.database.partitions import CHOOSE, Partitions
-from marble.database.positions import INDEX_BITS, is_foreign, log_index, position
 from marble.database.range_changes import begin_ranges
 from marble.database.ranges import key_range, within
-from marble.database.window import WriteWindow, answer_s, at_batch, noted, nothing_done, outcome, outcome_if
-from marble.errors import InvariantError, MarbleError, UnavailableError, UsageError
+from marble.database.read_arguments import Consistency, check_consistency, check_count, check_scan
+from marble.database.window import WriteWindow, at_batch, commit, noted, nothing_done
+from marble.errors import InvariantError, MarbleError, UsageError
 from marble.model.batches import Batches, Unbroken, read_whole
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.metadata import annotate, with_metadata
-from marble.model.refusals import table_dropped
-from marble.model.requests import ScanRequest, TableChange
+from marble.model.refusals import table_dropped, too_large
+from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo, to_batches
+from marble.router.indexes import GroupIndexes, following, index_in
+from marble.router.key_routing import FIRST, index_of
+from marble.router.partition_reads import CHOOSE
+from marble.router.partitions import TablePartitions
+from marble.router.positions import INDEX_BITS, is_foreign, log_index, position
+from marble.router.route import GroupRoute, Route
+from marble.router.router import Router
 from marble.runtime import deadlines
-from marble.runtime.settling import is_calling_back, note_sent, settle_abandoned, settle_sent
 from marble.types import EntryKind
 
 if TYPE_CHECKING:
@@ -82,29 +71,28 @@ if TYPE_CHECKING:
     from marble.database.dataset import TableDataset
 
 in_transaction: Final[ContextVar[object]] = ContextVar("in_transaction", default=None)
-"""The database of the transaction whose block this is."""
+"""The router of the transaction whose block this is."""
+
+ROOMY_ENTRY_BYTES: Final = 128 * 1024
+"""All rows that the native check accepts fit into an entry of this size. Where entries are smaller, rows are measured."""
 
 
 _PLAIN_VALUES: Final = frozenset({bytes, str, int, bool, datetime, date, Decimal, UUID})
 """Types of values that are a key by themselves, and of which a row may be found without Arrow."""
 
+_WRITE: Final = EntryKind.WRITE
+
 _NOT_IN_PYTHON: Final = (OverflowError, ValueError)
 """What PyArrow raises for a moment after the year 9999, or for nanoseconds without pandas."""
 
 
-def warn_beside(backend: object, method: str) -> None:
-    """Warn who changes a table of `backend` in the block of a transaction as if that had a part in it."""
-    block = in_transaction.get()
-    if block is not None and database_of(backend) is block:
+def warn_beside(router: Router, method: str) -> None:
+    """Warn a caller that changes a table in the block of a transaction, as if the change were a part of that."""
+    if in_transaction.get() is router:
         warnings.warn(
             f"table.{method}() takes effect at once and by itself, not with the transaction around it: use t.{method}(table, ...)",
             stacklevel=3,
         )
-
-
-def database_of(backend: object) -> object:
-    """What all tables of a database have in common."""
-    return getattr(backend, "catalog", backend)
 
 
 class Table:
@@ -113,43 +101,23 @@ class Table:
     _redefined = 0
     """Grows when this process alters or drops a table: an open transaction then looks its names up anew."""
 
-    def __init__(self, backend: Backend, info: TableInfo) -> None:
-        self._backend = backend
-        self._database = database_of(backend)
-        self._near = row_reader(backend)
-        self._waiting = backend if isinstance(backend, WaitingBackend) else None
-        self._queueing = backend if isinstance(backend, QueueingBackend) else None
-        self._limited = backend if isinstance(backend, LimitedBackend) else None
-        self._timeout_s: float | None = getattr(backend, "timeout_s", None)
-        self._answer_s = answer_s(self._timeout_s)
+    def __init__(self, router: Router, info: TableInfo, route: Route | None = None) -> None:
+        self._router = router
         self._all: TableInfo | None = None
         """The table of which this is partition `_number`; None: it is a whole one."""
         self._number = 0
-        self._sent_to = f"{id(self._database)}/{info.name}/"
-        """With a partition's number behind it. A text, since its hash is needed for each write."""
-        self._divider: Partitions | None = None
-        """Who says which rows are this partition's, if a hash does: its group would take any."""
+        self._divider: TablePartitions | None = None
+        """Says which rows are this partition's, if a hash does: its group would take any."""
         self._replay: Replay | None = None
-        """Only one of ``create_table`` has it."""
-        self._know(info)
+        """Only a table from ``create_table`` has it."""
+        self._is_roomy = router.entry_bytes_max >= ROOMY_ENTRY_BYTES
+        self._know(info, route)
 
-    @property
-    def _entry_bytes_max(self) -> int:
-        return USUAL_BYTES_MAX if self._limited is None else self._limited.entry_bytes_max
-
-    def _know(self, info: TableInfo) -> None:
-        """The table is as `info` says. Who reads `info` reads it once: another thread may alter the table.
-
-        `plain` is that with what kernels know of it.
-        """
+    def _know(self, info: TableInfo, route: Route | None = None) -> None:
+        """The table is as `info` says. Another thread may alter it, so a call reads `info`, `plain` or `_route` only once."""
         self.info = info
-        self._writer = self._backend.writer(info) if isinstance(self._backend, WritingBackend) else None
-        shortcut = getattr(self._writer, "shortcut", None)
-        self._first: FirstWriter | None = None if shortcut is None else shortcut(self._database, self._answer_s)
-        self._spreader = self._backend.spreader(info) if isinstance(self._backend, Partitions) else None
-        # Together, since other threads may be reading.
-        self._row_form = info, tuple(info.schema.names)
-        self.plain = info, checked_table(info)
+        self._route = route = route or self._router.route(info)
+        self.plain = info, route.plain
 
     @property
     def name(self) -> str:
@@ -181,14 +149,10 @@ class Table:
             raise UsageError(
                 f"table {self.name!r} has no partition {number!r}: it has {self.partitions}, counted from 0"
             )
-        assert isinstance(self._backend, Partitions)
-        part = self._backend.part(self.info, number)
-        made = Table(part.backend, part.info)
-        made._all, made._number, made._first = self.info, number, None
-        made._database, made._limited = self._database, self._limited
-        made._sent_to = f"{self._sent_to}{number}"
-        if self.info.partitioning is not None and self.info.partitioning.ranges is None:
-            made._divider = self._backend
+        partitions = self._router.partitions(self.info)
+        part = partitions.part(number)
+        made = Table(self._router, part.table, part)
+        made._all, made._number, made._divider = self.info, number, None if partitions.is_ranged else partitions
         return made
 
     @property
@@ -196,9 +160,9 @@ class Table:
         """The table as its database knows it, also if this is one of its partitions, which has other ids."""
         return self.info if self._all is None else self._all
 
-    def _check_in(self, database: object, find: Callable[[str], Table]) -> Table:
-        """Itself, if `database` has it, whose tables `find` gives. Changes name a table by its id, and there another may have that."""
-        if self._database is not database and not find(self.name).info.is_same_table(self.whole):
+    def _check_in(self, router: Router, find: Callable[[str], Table]) -> Table:
+        """Itself, if the database of `router` has it. Changes name a table by its id, which another table may have there."""
+        if self._router is not router and not find(self.name).info.is_same_table(self.whole):
             raise UsageError(f"table {self.name!r} is one of another database: look it up by name in this one")
         return self
 
@@ -235,8 +199,8 @@ class Table:
         `Database.table` looks anew.
         """
         rows = dividing_values(self.info, values)
-        assert isinstance(self._backend, Partitions)
-        return self._backend.number_of(self.info, rows)
+        [number] = self._router.partitions(self.info).divide(rows).places
+        return number
 
     def __repr__(self) -> str:
         return f"<marble.Table {self.name!r} key={list(self.key)} columns={self.schema.names}>"
@@ -297,7 +261,7 @@ class Table:
         remaining = not_added if not exist_ok else left_to_do if replay is None else replay.take
         while (left := remaining(present, wanted)) is not None and (change := alteration_of(present, left)) is not None:
             try:
-                before, present = present, self._backend.alter_table(present, change)
+                before, present = present, self._router.alter_table(present, change)
                 if replay is not None:
                     replay.note(before, present)
                 break
@@ -312,7 +276,7 @@ class Table:
 
     def _present(self) -> TableInfo:
         """The table as it is now."""
-        present = self._backend.find(self.name)
+        present = self._router.find(self.name)
         if present is None or not present.is_same_table(self.info):
             raise table_dropped(self.name)
         return present if self._replay is None else self._replay.complete(present)
@@ -356,79 +320,41 @@ class Table:
 
         Whatever the error, batches before the one named are written, and some after it may be.
         """
-        if self._first is not None and not if_absent and in_transaction.get() is None:
-            try:
-                if index := self._first.write(data):
-                    return index
-            except MarbleError as error:
-                raise noted(error, at_batch(1, self.name)) from error.__cause__
-        warn_beside(self._backend, "write")
-        index = self._write(data, if_absent)
-        return index if self._all is None else self._marked(index)
-
-    def _write(self, data: object, if_absent: bool) -> int:
+        if in_transaction.get() is not None:
+            warn_beside(self._router, "write")
         if if_absent:
-            return self._write_stream(data, if_absent)
-        self._keep_order()
-        info, plain = self.plain
-        if type(data) is not pa.RecordBatch and isinstance(data, dict | list):
-            data = rows_for(info, data, plain)
+            return self._marked(self._write_stream(data, if_absent))
+        route = self._route
         try:
-            if type(data) is not pa.RecordBatch:
-                data = rows_for(info, data)
-            index = None if (batch := sole_batch(data)) is None else self._write_batch(info, batch)
+            rows = route.plain.rows_of(data) if self._is_roomy and self._divider is None else None
+            if rows is None:
+                data = rows_for(route.table, data, route.plain)
+                rows = self._one_entry(route.table, data)
+            index = None if rows is None else self._router.run(route.change_rows(_WRITE, rows))
         except MarbleError as error:
             raise noted(error, at_batch(1, self.name)) from error.__cause__
-        return self._write_stream(data) if index is None else index
+        if index is None:
+            index = self._write_stream(data)
+        return index if self._all is None else self._marked(index)
 
-    def _write_batch(self, info: TableInfo, batch: pa.RecordBatch) -> int | None:
-        """The index at which `batch` is written; None: it is too large for one entry."""
-        if not fits(batch, bytes_max := self._entry_bytes_max):
+    def _one_entry(self, info: TableInfo, data: object) -> pa.RecordBatch | None:
+        """The rows of `data` as they are to be written, if they are one batch that fits into an entry."""
+        batch, bytes_max = sole_batch(data), self._router.entry_bytes_max
+        if batch is None or not fits(batch, bytes_max):
             return None
-        if (writer := self._writer_of(batch)) is not None and (index := writer.write(batch, self._answer_s)):
-            return index
-        if not fits(rows := self._rows(info, batch), bytes_max):
-            return None
-        for short in (self._writer if rows is not batch else None, self._spreader):
-            if short is not None and (index := short.write(rows, self._answer_s)):
-                return index
-        if self._waiting is not None:
-            return self._waiting.write_now(info, rows, self._answer_s)
-        return outcome(self._backend.write(info, rows), self._answer_s)
+        return rows if fits(rows := self._rows(info, batch), bytes_max) else None
 
     def _rows(self, info: TableInfo, batch: pa.RecordBatch) -> pa.RecordBatch:
         """`batch` as it is to be written. Raises UsageError if it does not fit, or is for another partition."""
-        rows = row_batch(info, batch)
-        if self._is_stray(rows):
+        known, plain = self.plain
+        rows = plain.rows_of(batch) if known is info else None
+        if rows is None:
+            rows = row_batch(info, batch)
+        if self._divider is not None and self._divider.sole_number(rows) != self._number:
             raise UsageError(
                 f"table {self.name!r}: some of these rows are not of partition {self._number}: write them into the whole table"
             )
         return rows
-
-    def _is_stray(self, rows: pa.RecordBatch) -> bool:
-        return self._divider is not None and self._divider.numbers(self.whole, [rows])[0] != self._number
-
-    def _writer_of(self, data: object) -> TableWriter | None:
-        """The short ways, unless nobody has seen that `data` is this partition's."""
-        if self._divider is None:
-            return self._writer
-        rows = self.plain[1].rows_of(data)
-        return None if rows is None or self._is_stray(rows) else self._writer
-
-    def _keep_order(self) -> None:
-        """Let a write come after those through a `Table` with other columns. A callback cannot wait for them."""
-        self._settle_abandoned()
-        if self._queueing is not None and not is_calling_back():
-            self._queueing.settle_beside(self.info)
-
-    def _settle_abandoned(self) -> None:
-        settle_abandoned(self._database, self._timeout_s or self._answer_s)
-
-    def _settle_sent(self) -> None:
-        """Wait for this thread's writes that nobody has waited for."""
-        settle_sent(self._sent_to, self._timeout_s or self._answer_s)
-        if self.partitions and isinstance(self._backend, Partitions):
-            self._backend.settle_own(self.info)  # The last one says nothing of other partitions.
 
     def _write_stream(
         self, data: object, if_absent: bool = False, before_each: Callable[[], object] = lambda: None
@@ -436,9 +362,9 @@ class Table:
         """As `write`, of many batches or large ones. An error that `before_each` raises before one is sent ends it there."""
         if if_absent:
             return self._write_if_absent(data, before_each)
-        self._keep_order()
-        info, bytes_max = self.info, self._entry_bytes_max
-        with WriteWindow(self.name, before_each, self._answer_s) as window:
+        route, bytes_max = self._route, self._router.entry_bytes_max
+        info = route.table
+        with WriteWindow(self.name, before_each) as window:
             given = rows_for(info, data)
             # A stream may reuse its memory for the next batch while this one is in flight.
             for batch in (
@@ -448,49 +374,45 @@ class Table:
                 for part in parts(batch, bytes_max) if batch.num_rows else ():
                     window.is_cut = window.is_cut or part.num_rows < batch.num_rows
                     for rows in parts(self._rows(info, part), bytes_max):
-                        self._submit(window, partial(self._backend.write, info), rows)
+                        self._submit(window, route, _WRITE, rows)
             return window.finish()
 
     def _write_if_absent(self, data: object, before_each: Callable[[], object]) -> int:
-        self._settle_abandoned()
-        index, (info, plain), bytes_max = 0, self.plain, self._entry_bytes_max
-        small = plain.rows_of(data)
+        index, (info, plain), bytes_max = 0, self.plain, self._router.entry_bytes_max
+        batches = (each for each in to_batches(rows_for(info, data, plain)) if each.num_rows)
+        fitting = (self._rows(info, part) for each in batches for part in parts(each, bytes_max))
         # The keys are in the entry once more.
-        if small is not None and fits(small, bytes_max, bytes_of_buffers(small)) and not self._is_stray(small):
-            cut: Iterable[pa.RecordBatch] = [small]
-        else:
-            batches = (each for each in to_batches(rows_for(info, data)) if each.num_rows)
-            fitting = (self._rows(info, part) for each in batches for part in parts(each, bytes_max))
-            cut = (rows for each in fitting for rows in parts(each, bytes_max, each.select(list(info.key)).nbytes))
+        cut = (rows for each in fitting for rows in parts(each, bytes_max, size_of(each.select(list(info.key)))))
         for number, rows in enumerate(cut, 1):
             before_each()
-            conditions = [absence(info, rows)]
             try:
-                written = self._backend.change([TableChange(EntryKind.WRITE, info, rows)], conditions)
-                index = following(index, outcome_if(written, conditions))
+                index = following(index, commit(self._router, *self._if_absent(info, rows)))
             except MarbleError as error:
                 raise noted(error, at_batch(number, self.name)) from error.__cause__
         return index
 
-    def _submit(
-        self, window: WriteWindow, send: Callable[[pa.RecordBatch], Future[int]], batch: pa.RecordBatch
-    ) -> None:
-        window.make_room(batch.nbytes)
-        while True:
-            try:
-                window.add(send(batch), batch.nbytes, batch.num_rows)
-                return
-            except UnavailableError:
-                # Nothing of this batch was replicated. What this very stream has in flight may be what fills the queue.
-                if not window.wait_one():
-                    raise
+    def _if_absent(self, info: TableInfo, rows: pa.RecordBatch) -> tuple[list[TableChange], list[TableCondition]]:
+        table = self._all or info
+        return [TableChange(_WRITE, table, rows)], [absence(table, rows)]
+
+    def _submit(self, window: WriteWindow, route: Route, kind: EntryKind, batch: pa.RecordBatch) -> None:
+        window.make_room(nbytes := batch.nbytes)
+        window.add(self._router.submit(self._change_of(route, kind, batch)), nbytes, batch.num_rows)
+
+    def _change_of(self, route: Route, kind: EntryKind, batch: pa.RecordBatch) -> Pending:
+        """Raises UsageError at once if `batch` is too large. In a table with partitions, each may get an entry's worth."""
+        limit = self._router.entry_bytes_max
+        if not fits(batch, limit):
+            for part in route.divide(batch):
+                if (nbytes := pa.ipc.get_record_batch_size(part)) > limit:
+                    raise too_large(nbytes, limit)
+        return route.change_rows(kind, batch)
 
     def write_async(self, data: object) -> Future[int]:
         """Upsert the rows of `data`, all of them at one index, without waiting for it.
 
-        Small concurrent writes of different keys may share an entry and its index. To keep their order, the call waits for pending
-        writes made through a `Table` of another schema version. At exit the process waits for pending writes, and ends with
-        status 1 if they fail.
+        A thread's changes take effect in the order of its calls. Small concurrent writes of different keys may share an entry
+        and its index. At exit the process waits for pending writes, and ends with status 1 if they fail.
 
         Parameters
         ----------
@@ -501,33 +423,28 @@ class Table:
         -------
         concurrent.futures.Future
             The index, once the entry is committed, durable on a majority, and readable; or an error as from `write`.
-            With a node in this process its callbacks run on the node's thread: keep them short. They cannot wait for another call.
+            Its callbacks run one after the other on a thread of the database.
 
         Raises
         ------
         UsageError
             At once, if the rows do not fit the table.
-        UnavailableError
-            At once, if too much is in flight: wait for an earlier future, then call again.
+        LimitError
+            If too many earlier writes have had no answer for the time of a call.
         """
-        self._keep_order()
-        sent = self._send_write(data)
-        note_sent(self._sent_to, sent)
-        note_pending(sent)
-        return sent
-
-    def _send_write(self, data: object) -> Future[int]:
-        """As `write_async`, without waiting for earlier writes."""
-        info, plain = self.plain
-        batch = own_rows(info, plain, data)
-        if not batch.num_rows:
+        if (change := self._write_of(data)) is None:
             return nothing_done()
-        writer = self._writer_of(batch)
-        if writer is not None and (future := writer.write_async(batch)) is not None:
-            return future
-        if self._divider is not None or (rows := plain.rows_of(batch)) is None:
-            rows = self._rows(info, batch)
-        return self._backend.write(info, rows)
+        future = self._router.submit(change)
+        note_pending(change)
+        return future
+
+    def _write_of(self, data: object) -> Pending | None:
+        """The write of all rows of `data`, copied if need be; None if there are none."""
+        route = self._route
+        batch = own_rows(route.table, route.plain, data)
+        if self._is_roomy and self._divider is None and route.plain.rows_of(batch) is not None:
+            return route.change_rows(_WRITE, batch)
+        return self._change_of(route, _WRITE, self._rows(route.table, batch)) if batch.num_rows else None
 
     def delete(self, keys: object) -> int:
         """Delete the rows with these keys; keys without a row are passed over.
@@ -543,16 +460,19 @@ class Table:
         int
             The index at which the deletion is committed, durable on a majority, and visible; 0 if there are no keys.
         """
-        warn_beside(self._backend, "delete")
-        batch = self._keys(keys)
-        self._settle_abandoned()
-        index = self._change_alone(EntryKind.DELETE, batch) if batch.num_rows else 0
-        if not index and batch.num_rows and fits(batch, self._entry_bytes_max):
-            if self._spreader is not None:
-                index = self._spreader.delete(batch, self._answer_s)
-            elif self._waiting is not None:
-                index = self._waiting.delete_now(self.info, batch, self._answer_s)
-        return index or outcome(self._send_delete(batch), self._answer_s)
+        warn_beside(self._router, "delete")
+        return self._delete(keys)
+
+    def _delete(self, keys: object, before_each: Callable[[], object] = lambda: None) -> int:
+        """`before_each`: as for `_write_stream`."""
+        route, batch, bytes_max = self._route, self._keys(keys), self._router.entry_bytes_max
+        if batch.num_rows and fits(batch, bytes_max):
+            return self._router.run(route.change_rows(EntryKind.DELETE, batch))
+        with WriteWindow(self.name, before_each) as window:
+            window.is_cut = True
+            for part in parts(batch, bytes_max) if batch.num_rows else ():
+                self._submit(window, route, EntryKind.DELETE, part)
+            return window.finish()
 
     def _keys(self, keys: object) -> pa.RecordBatch:
         """What `delete` takes, as a batch."""
@@ -561,28 +481,6 @@ class Table:
     def _many_keys(self, keys: object) -> pa.RecordBatch:
         """What `get_many` takes, as a batch."""
         return self._keys(keys) if type(keys) is list else key_batch(self.info, keys)
-
-    def _change_alone(self, kind: EntryKind, batch: pa.RecordBatch) -> int:
-        """Write the rows of `batch`, or delete its keys, as one entry, and return its index; 0: that must go another way."""
-        if self._writer is None or not fits(batch, self._entry_bytes_max):
-            return 0
-        self._keep_order()
-        return (self._writer.delete if kind is EntryKind.DELETE else self._writer.write)(batch, self._answer_s)
-
-    def _begin_delete(self, keys: object, before_each: Callable[[], object] = lambda: None) -> Future[int]:
-        """As `delete`, without waiting for it where one entry is enough. `before_each`: as for `_write_stream`."""
-        return self._send_delete(self._keys(keys), before_each)
-
-    def _send_delete(self, batch: pa.RecordBatch, before_each: Callable[[], object] = lambda: None) -> Future[int]:
-        bytes_max = self._entry_bytes_max
-        send = partial(self._backend.delete, self.info)
-        if batch.num_rows and fits(batch, bytes_max):
-            return send(batch)
-        with WriteWindow(self.name, before_each, self._answer_s) as window:
-            window.is_cut = True
-            for part in parts(batch, bytes_max) if batch.num_rows else ():
-                self._submit(window, send, part)
-            return nothing_done(window.finish())
 
     def delete_range(self, *, prefix: object = None, between: object = None) -> int:
         """Delete all rows whose keys lie in a range; at least one of the parameters must be given.
@@ -597,14 +495,15 @@ class Table:
         int
             The index at which the deletion is committed, durable on a majority, and visible.
         """
-        warn_beside(self._backend, "delete_range")
-        self._settle_abandoned()
-        return outcome(self._backend.change([self._deletion(prefix, between)]), self._answer_s)
+        warn_beside(self._router, "delete_range")
+        return commit(self._router, [self._deletion(prefix, between)])
 
     def _deletion(self, prefix: object, between: object) -> TableChange:
-        change = delete_range(self.info, prefix, between)
+        change = delete_range(self.whole, prefix, between)
         lower, upper = self._own_keys(change.lower, change.upper)
-        return replace(change, lower=lower, upper=upper, apart=True)
+        return replace(
+            change, lower=lower, upper=upper, partition=None if self._all is None else self._number, apart=True
+        )
 
     def _own_keys(self, lower: bytes | None, upper: bytes | None) -> tuple[bytes | None, bytes | None]:
         """Those between these bounds that it answers for, if it is a partition with a range of them: it refuses all others."""
@@ -655,8 +554,8 @@ class Table:
             Return a pair: the row, and the index of the state that was read, for ``unchanged_since`` of `Transaction.require`.
         """
         # Written for speed: the look-up itself takes less time than what stands around it.
-        deadline = math.inf if self._timeout_s is None else time.monotonic() + self._timeout_s
-        if at_index is None and self._near is not None and not with_index:
+        route, begun = self._route, time.monotonic()
+        if at_index is None and not with_index:
             values: tuple[object, ...] | None = None
             if type(key) is tuple:
                 values = key
@@ -666,22 +565,22 @@ class Table:
                 values = key_values(self.info, key)
             if values is not None:
                 known = consistency if consistency == "linearizable" else check_consistency(consistency)
-                info, names = self._row_form
                 try:
-                    row = self._near.get_row(info, names, values, known)
-                    if row is False and (spelled := without_uuids(info, values)) is not values:
-                        row = self._near.get_row(info, names, spelled, known)
+                    row = route.get_row(values, known)
+                    if row is False and (spelled := without_uuids(route.table, values)) is not values:
+                        row = route.get_row(spelled, known)
                 except _NOT_IN_PYTHON:
                     row = False  # `_row_in` says what to do.
                 if row is not False:
                     return row
         at_index = self._own_index(at_index, "at_index")
         keys, index = self._keys([key]), 0
-        with deadlines.within(deadline - time.monotonic()):
+        timeout_s = self._router.timeout_s
+        with deadlines.within(math.inf if timeout_s is None else begun + timeout_s - time.monotonic()):
             if with_index:
-                rows, index = self._backend.get_many_indexed(self.info, keys, check_consistency(consistency), at_index)
+                rows, index = route.get_many_indexed(keys, check_consistency(consistency), at_index)
             else:
-                rows = self._backend.get_many(self.info, keys, check_consistency(consistency), at_index)
+                rows = route.get_many(keys, check_consistency(consistency), at_index)
         return (self._row_in(rows), self._marked(index)) if with_index else self._row_in(rows)
 
     def _row_in(self, rows: pa.RecordBatch) -> dict[str, Any] | None:
@@ -723,7 +622,7 @@ class Table:
         if wanted.num_rows == 0:
             rows = pa.RecordBatch.from_pylist([], self.info.lookup_schema)
         else:
-            rows = self._backend.get_many(self.info, wanted, consistency, at_index)
+            rows = self._route.get_many(wanted, consistency, at_index)
         return annotate(rows, self.info.options.metadata)
 
     def scan(
@@ -794,7 +693,8 @@ class Table:
             check_consistency(consistency),
             moment=CHOOSE if check_moment(at, at_index) and info.partitioning is not None else None,
         )
-        return Scan(self._backend, info, schema, request, self._marked)
+        route = self._route if info is self.info else self._route.as_of(info)
+        return Scan(route, schema, request, self._router.timeout_s is not None, self._marked)
 
     def _as_at(self, index: int | None) -> TableInfo:
         """The table with the columns that a read of that state has."""
@@ -868,7 +768,6 @@ class Table:
         """
         info = self.info
         if info.partitioning is not None:
-            assert isinstance(self._backend, Partitions)
             if is_of_another(info, since):
                 if not snapshot:
                     raise UsageError(
@@ -879,7 +778,7 @@ class Table:
             first, last = positions(info, since, "since"), positions(info, until, "until")
             request = ChangesRequest((info,), snapshot=bool(snapshot), before=bool(before))
             begin = begin_each if info.partitioning.ranges is None else begin_ranges
-            return PartitionChanges(info, begin(self._backend, request, last), first, timeout_s, bool(before))
+            return PartitionChanges(info, begin(self._router, request, last), first, timeout_s, bool(before))
         for index, what in ((since, "since"), (until, "until")):
             if isinstance(index, Mapping):
                 raise UsageError(f"table {info.name!r} has no partitions: {what} is one index, not {index!r:.200}")
@@ -887,7 +786,9 @@ class Table:
             since = None
         bounds = self._own_index(cast(int | None, since), "since"), self._own_index(cast(int | None, until), "until")
         request = ChangesRequest((info,), *bounds, timeout_s, bool(snapshot), before=bool(before))
-        return Changes(self._backend, info, request, None if self._all is None else partial(position, self._all))
+        return Changes(
+            cast(GroupRoute, self._route), info, request, None if self._all is None else partial(position, self._all)
+        )
 
     def dataset(
         self,
@@ -932,9 +833,7 @@ class Table:
 
     def _known_count(self, consistency: Consistency) -> int | None:
         """None: the rows are to be counted."""
-        if not isinstance(self._backend, CountingBackend):
-            return None
-        return self._backend.count_rows(self.info, check_consistency(consistency))
+        return self._route.count_rows(check_consistency(consistency))
 
 
 def delete_range(table: TableInfo, prefix: object, between: object) -> TableChange:
@@ -967,15 +866,17 @@ class Scan:
 
     def __init__(
         self,
-        backend: Backend,
-        table: TableInfo,
+        route: Route,
         schema: pa.Schema,
         request: ScanRequest,
+        may_break: bool,
         marked: Callable[[int], int] = lambda index: index,
     ) -> None:
         self._marked = marked
-        self._backend = backend
-        self._table = table
+        self._route = route
+        self._may_break = may_break
+        """Whether other nodes take part."""
+        self._table = table = route.table
         self.schema = with_metadata(schema, table.options.metadata)
         self.index: int | None = None
         self._request = request
@@ -1006,12 +907,12 @@ class Scan:
         self.index = batches.index and self._marked(batches.index)
 
     def _batches(self, request: ScanRequest) -> Batches:
-        return self._backend.scan(self._table, request)
+        return self._route.scan(request)
 
     def _read[T](self, use: Callable[[Batches], T], request: ScanRequest | None = None) -> T:
         """What `use` makes of all rows."""
         request = request or self._request
-        if getattr(self._backend, "timeout_s", None) is None:  # No other node takes part, and a small scan is quick.
+        if not self._may_break:
             return use(self._begin(request))
         return read_whole(lambda repeatable: use(self._begin(replace(request, repeatable=repeatable))))
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from types import TracebackType
 
+from marble._core.router import Pending
 from marble._core.rows import KeyCodec, PlainTable, begin_alike, copied
 from marble._core.threads import mended_by
 from marble.database.arguments import (
@@ -20,14 +21,15 @@ from marble.database.arguments import (
     own_rows,
     row_batch,
 )
-from marble.database.backend import Backend
+from marble.database.entries import fits
 from marble.database.lease import Lease, holding
-from marble.database.table import Table, database_of, delete_range, in_transaction
-from marble.database.window import outcome, outcome_if
+from marble.database.table import Table, delete_range, in_transaction
+from marble.database.window import told
 from marble.errors import ConditionError, UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, check_table_name
+from marble.router.router import Router
 from marble.types import EntryKind
 
 
@@ -55,9 +57,8 @@ class Transaction:
         The index at which all is committed, durable on a majority, and visible; None before, and if there was nothing to do.
     """
 
-    def __init__(self, backend: Backend, find: Callable[[str], Table]) -> None:
-        self._backend = backend
-        self._database = database_of(backend)
+    def __init__(self, router: Router, find: Callable[[str], Table]) -> None:
+        self._router = router
         self._find = find
         self._operations: list[TableChange] | None = None
         self._conditions: list[TableCondition] = []
@@ -219,8 +220,8 @@ class Transaction:
     def _table(self, table: Table | str) -> tuple[TableInfo, PlainTable]:
         if not isinstance(table, Table):
             table = self._named(table)
-        elif table._database is not self._database:
-            table._check_in(self._database, self._named)
+        elif table._router is not self._router:
+            table._check_in(self._router, self._named)
         self._latest = table
         return table.plain if table._all is None else (table._all, table.plain[1])
 
@@ -254,7 +255,7 @@ class Transaction:
         self._found, self._written = {}, {}
         self._around = in_transaction.get()
         try:
-            in_transaction.set(self._database)
+            in_transaction.set(self._router)
         except BaseException:
             self._leave()
             raise
@@ -266,23 +267,28 @@ class Transaction:
     ) -> None:
         self._leave()
         operations, self._operations = self._operations, None
-        if error is None and (self._conditions or operations) and self._latest is not None:
-            self._latest._settle_abandoned()
-        if error is None and self._conditions:
+        if error is None and (self._conditions or operations):
             try:
-                self.index = outcome_if(self._backend.change(operations or [], self._conditions), self._conditions)
+                self.index = self._router.run(self._change(operations or []))
             except ConditionError as failed:
-                self._renumber(failed)
-                raise
-        elif error is None and operations:
-            self.index = self._change_alone(*operations) or outcome(self._backend.change(operations))
+                raise self._explained(failed) from None
 
-    def _renumber(self, failed: ConditionError) -> None:
-        """Let `failed` count conditions as the caller does."""
-        failed.condition = self._numbers[failed.condition or 0]
+    def _change(self, changes: Sequence[TableChange]) -> Pending:
+        """What the block has collected. A single write or delete in one group is an entry that others may share."""
+        table = self._latest
+        if len(changes) == 1 and not self._conditions and table is not None and table.info is changes[0].table:
+            [change] = changes
+            if (
+                change.kind in (EntryKind.WRITE, EntryKind.DELETE)
+                and not table.partitions
+                and fits(change.batch, self._router.entry_bytes_max)
+            ):
+                return table._route.change_rows(change.kind, change.batch)
+        return self._router.change(changes, self._conditions)
 
-    def _change_alone(self, change: TableChange, *more: TableChange) -> int:
-        """The index of what is the only change, and so needs no transaction; 0: it does."""
-        if more or change.batch is None or self._latest is None or self._latest.info is not change.table:
-            return 0
-        return self._latest._change_alone(change.kind, change.batch)
+    def _explained(self, failed: ConditionError) -> Exception:
+        """`failed` with its table and key, counting conditions as the caller does."""
+        error = told(failed, self._conditions)
+        if isinstance(error, ConditionError):
+            error.condition = self._numbers[error.condition or 0]
+        return error

@@ -7,13 +7,13 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from types import TracebackType
-from typing import Any, Final
+from typing import Final
 
-from marble.database.indexes import following
 from marble.errors import ConditionError, MarbleError, OutcomeUnknownError
 from marble.model.conditions import explained
-from marble.model.requests import TableCondition
-from marble.runtime.settling import abandon
+from marble.model.requests import TableChange, TableCondition
+from marble.router.indexes import following
+from marble.router.router import EMBEDDED_TIMEOUT_S, Router
 
 WRITES_IN_FLIGHT_MAX: Final = 64
 """Batches of one stream that wait for their acknowledgement. More would not fill a sync any better."""
@@ -21,15 +21,7 @@ WRITES_IN_FLIGHT_MAX: Final = 64
 WRITES_IN_FLIGHT_BYTES_MAX: Final = 32 << 20
 """Bytes of them (one batch may always fly), so that a stream of large batches does not pile up in memory."""
 
-ANSWER_TIMEOUT_S: Final = 120.0
-"""On top of a backend's own time, by which it answers: this holds when an engine hangs, as on a disk that no longer answers."""
-
 LATE_CAUSES: Final = "(no majority of the nodes, or a disk that hangs?)"
-
-
-def answer_s(timeout_s: float | None) -> float:
-    """How long a write is waited for at a backend with this `timeout_s`."""
-    return ANSWER_TIMEOUT_S + (timeout_s or 0.0)
 
 
 def undecided(timeout_s: float) -> OutcomeUnknownError:
@@ -39,23 +31,18 @@ def undecided(timeout_s: float) -> OutcomeUnknownError:
     )
 
 
-def outcome[T](future: Future[T], timeout_s: float | None = None) -> T:
-    """Wait for a write. Raises its error, or OutcomeUnknownError if there is none in time."""
-    timeout_s = ANSWER_TIMEOUT_S if timeout_s is None else timeout_s
+def outcome[T](future: Future[T], timeout_s: float = EMBEDDED_TIMEOUT_S) -> T:
+    """Wait for a proposal. Raises its error, or OutcomeUnknownError if there is none in time."""
     try:
         return future.result(timeout_s)
     except TimeoutError:
         raise undecided(timeout_s) from None
-    except BaseException as error:
-        if not (isinstance(error, MarbleError) or future.done()):
-            abandon(future)
-        raise
 
 
-def outcome_if(future: Future[int], conditions: Sequence[TableCondition]) -> int:
-    """As `outcome`, of what depends on `conditions`. A failed condition names its table and key."""
+def commit(router: Router, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> int:
+    """Make `changes` at one log index, and return it. A failed condition names its table and key."""
     try:
-        return outcome(future)
+        return router.run(router.change(changes, conditions))
     except ConditionError as error:
         raise told(error, conditions) from None
 
@@ -70,21 +57,6 @@ def nothing_done(index: int = 0) -> Future[int]:
     future: Future[int] = Future()
     future.set_result(index)
     return future
-
-
-def failed(error: BaseException) -> Future[Any]:
-    """What has ended with `error`."""
-    future: Future[Any] = Future()
-    future.set_exception(error)
-    return future
-
-
-def attempted[T](send: Callable[[], T]) -> T | Future[int]:
-    """What `send` gives for one partition; a future also if it was refused at once, since others may have taken theirs by then."""
-    try:
-        return send()
-    except MarbleError as error:
-        return failed(error)
 
 
 def at_batch(number: int, table: str) -> str:
@@ -113,13 +85,10 @@ class WriteWindow:
         Whether some are parts of what the caller gave, which cannot count them.
     """
 
-    def __init__(
-        self, table: str, before_each: Callable[[], object] = lambda: None, timeout_s: float | None = None
-    ) -> None:
+    def __init__(self, table: str, before_each: Callable[[], object] = lambda: None) -> None:
         self.is_cut = False
         self._before_each = before_each
         self._table = table
-        self._timeout_s = timeout_s
         self._flying: deque[tuple[Future[int], int, int]] = deque()
         self._bytes = 0
         self._taken = 0
@@ -139,16 +108,13 @@ class WriteWindow:
             first = self._taken - len(self._flying) + 1
             for place, (future, _, start) in enumerate(self._flying, first):
                 try:
-                    outcome(future, self._timeout_s)
+                    future.result()
                 except Exception:
                     if place < number:
                         number, row = place, start
             cut = [f"it is one that marble has cut: the {row:,} rows or keys before it are written"] * self.is_cut
             if (own := noted(error, at_batch(number, self._table), *cut)) is not error:
                 raise own from error.__cause__
-        elif error is not None:
-            for future, _, _ in self._flying:
-                abandon(future)
 
     def add(self, future: Future[int], size: int, rows: int) -> None:
         """Take in what was sent: its `size` in bytes, and its number of `rows`."""
@@ -171,7 +137,7 @@ class WriteWindow:
         future, size, row = self._flying.popleft()
         self._bytes -= size
         try:
-            self._index = following(self._index, outcome(future, self._timeout_s))
+            self._index = following(self._index, future.result())
         except Exception:
             self._failed = self._taken - len(self._flying), row
             raise

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from marble.errors import UnauthenticatedError, UsageError
+from marble.errors import UnauthenticatedError, UnavailableError, UsageError
 
 TABLE_DROPPED: Final = "that was meant has been dropped"
 
@@ -26,6 +26,11 @@ def is_dropped(error: BaseException) -> bool:
     return isinstance(error, UsageError) and TABLE_DROPPED in str(error)
 
 
+def is_stall(error: BaseException) -> bool:
+    """Whether `error` says that a node's disk hangs."""
+    return isinstance(error, UnavailableError) and DISK_STALLED in str(error)
+
+
 def is_of_stranger(error: BaseException) -> bool:
     """Whether `error` may only mean that one address has gone to another cluster. It counts if all who answer say so."""
     return isinstance(error, UnauthenticatedError) or (isinstance(error, UsageError) and NOT_THE_CLUSTER in str(error))
@@ -40,6 +45,13 @@ def table_unlisted(name: str) -> UsageError:
     """The same for who finds no table of that name any more. A node lists none that he may not read."""
     return UsageError(
         f"the table {name!r} {TABLE_DROPPED}, or this caller may read it no more: look it up by name again"
+    )
+
+
+def too_large(nbytes: int, bytes_max: int) -> UsageError:
+    return UsageError(
+        f"the entry takes {nbytes} bytes, more than max_entry_size ({bytes_max}): write fewer rows at a time, as Table.write "
+        "does by itself; a single row must fit"
     )
 
 

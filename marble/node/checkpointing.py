@@ -11,8 +11,8 @@ from typing import Final
 from marble.errors import UnavailableError, UsageError
 from marble.lsm.machine import TableMachine
 from marble.node.node import GROUP, Node
+from marble.runtime.engine_thread import is_engine_thread
 from marble.runtime.env import SystemClock
-from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import Event
 
 BEGIN_WAIT_S: Final = 0.01
@@ -33,7 +33,7 @@ def place_whole(node: Node, catalog: TableMachine, confirm: Callable[[int], None
 
     Raises UsageError if other nodes have partitions that this one does not hold, UnavailableError without a majority.
     """
-    if is_calling_back():
+    if is_engine_thread():
         return place_as_it_is(node, catalog, path)  # It would wait for its own thread.
     for _ in range(TRIES_MAX):
         until_us = SystemClock().wall_us()

@@ -27,7 +27,6 @@ from functools import partial
 from typing import Any, Final
 
 from marble._core.node import Replicators
-from marble._core.rows import GatheredWrites, PlainTable
 from marble._core.threads import Actions, Reminder, undisturbed
 from marble.errors import InvariantError, MarbleError, NotLeaderError, ProtocolError, UnavailableError, UsageError
 from marble.logstore.log import Log
@@ -37,14 +36,13 @@ from marble.node.options import NodeOptions
 from marble.node.partition_groups import PartitionGroups, ended
 from marble.node.pending_requests import PendingRequests, disk_full
 from marble.replica.driver import Driver
-from marble.replica.futures import Offer, OfferStream, promise
+from marble.replica.futures import Offer, promise
 from marble.replica.groups import Groups, Write, sync
 from marble.replica.jobs import ApplyJob, CompactJob, FileJob, MachineJob, ScrubJob, WriteJob
+from marble.runtime.engine_thread import mark_engine_thread
 from marble.runtime.env import Clock
-from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.logs import fields
 from marble.runtime.metrics import Metrics
-from marble.runtime.settling import completes_calls
 from marble.runtime.workers import Worker
 from marble.transport.wire.codec import Envelope
 
@@ -162,7 +160,7 @@ class Engine:
         self._peers_stale = False
         self._peers_told = -1
         """In which tick `peers_changed` was last called. It looks at all groups, and hundreds may elect leaders one after the other."""
-        self.inbox = Inbox(options.inbox_bytes_max, options.entry_bytes_max, self.check_running)
+        self.inbox = Inbox(options.inbox_bytes_max, self.check_running)
         self._inbox = self.inbox.actions
         if isinstance(self._inbox, Actions):
             self._inbox.reminded = self._look
@@ -223,7 +221,6 @@ class Engine:
 
     def withdraw(self) -> None:
         """No group may say any more that it knows all, since nobody keeps it up to date."""
-        self.inbox.close()
         for requests in [*self._requests.values()]:
             requests.alone = False
 
@@ -309,18 +306,6 @@ class Engine:
             self.inbox.offer(offer.proposal.nbytes, lambda: self._offer(group, offer), needs_room=False)
         except MarbleError as error:
             offer.future.set_exception(error)
-
-    def gather(
-        self,
-        group: int,
-        table: PlainTable,
-        batch: object,
-        term: int | None = None,
-        lane: OfferStream | None = None,
-    ) -> LazyFuture | None:
-        """Have a small write proposed together with others. None: it must go another way. Raises as `offer`."""
-        self._check_space()
-        return self.inbox.gather(group, table, batch, self._offer_gathered, term, lane)
 
     def _check_space(self) -> None:
         if self._log.lacks_space:
@@ -432,7 +417,7 @@ class Engine:
         self._owing.discard(group)
 
     def _run(self) -> None:
-        completes_calls()
+        mark_engine_thread()
         try:
             self._loop()
         except BaseException as error:
@@ -663,10 +648,6 @@ class Engine:
             return
         requests.offer(offer)
         self._offering.add(group)
-
-    def _offer_gathered(self, gathered: GatheredWrites[LazyFuture]) -> None:
-        for group, offer in self.inbox.take(gathered, self._clock.monotonic()):
-            self._offer(group, offer)
 
     def _propose(self, now: float) -> None:
         for group in sorted(self._offering):

@@ -20,13 +20,13 @@ from typing import Final, Protocol
 import pyarrow as pa
 
 from marble._core.raft import touched_tables
-from marble.database.subscription import Fetch, Fetches
 from marble.errors import MarbleError, UnavailableError
 from marble.lsm.machine import TableMachine
 from marble.model.changes import ChangesRequest, ChangeStep, FeedEnded, FetchKind
 from marble.node import changes
 from marble.node.changes import ChangeCursor
 from marble.node.entry_cache import EntryCache, ReadableLog
+from marble.router.subscription import Fetch, Fetches
 from marble.runtime.deadlines import carried
 from marble.runtime.later import later
 from marble.runtime.pool import Pool
@@ -62,7 +62,7 @@ class FeedNode(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LocalSource:
-    """The `marble.database.subscription.ChangeSource` of one group at this node.
+    """The `marble.router.subscription.ChangeSource` of one group at this node.
 
     Attributes
     ----------

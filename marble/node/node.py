@@ -18,7 +18,6 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 from marble._core.node import Replicator, confirm
 from marble._core.raft import Proposal
-from marble._core.rows import PlainTable
 from marble.backup.checkpoint import Checkpoints
 from marble.config import canonical_endpoint
 from marble.errors import InvariantError, UnavailableError, UsageError
@@ -33,7 +32,6 @@ from marble.node.first_election import FirstElection
 from marble.node.handover import Handover
 from marble.node.held_views import HeldViews
 from marble.node.hosted_groups import HostedGroups
-from marble.node.inbox import Inbox
 from marble.node.opening import check_log, check_no_backup, warn_of_configuration
 from marble.node.options import NodeOptions
 from marble.node.partition_groups import PartitionGroups, ended
@@ -52,12 +50,11 @@ from marble.replica.log_length import LogLength
 from marble.replica.memtable_memory import MemtableMemory
 from marble.runtime.deadlines import left_s
 from marble.runtime.disk_space import starting
+from marble.runtime.engine_thread import is_engine_thread
 from marble.runtime.env import Clock, Files, Random, SystemClock, SystemRandom
-from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.main_thread import interruptible
 from marble.runtime.metrics import Metrics
 from marble.runtime.pacing import Pacer
-from marble.runtime.settling import is_completing
 from marble.transport.wire.codec import HELLO_VERSION, Envelope
 from marble.types import NO_NODE, RESTORE_GAP, Change, Members, Role, Transition
 
@@ -384,11 +381,6 @@ class Node:
         return future
 
     @property
-    def inbox(self) -> Inbox:
-        """What waits for the engine."""
-        return self._engine.inbox
-
-    @property
     def lacks_space(self) -> bool:
         """Whether writes wait because the disk is full."""
         return self._log.lacks_space
@@ -397,20 +389,6 @@ class Node:
     def is_stalled(self) -> bool:
         """Whether its log gets no further just now: the disk is full, or hangs."""
         return self._log.lacks_space or self._engine.syncing_s > STALLED_S
-
-    def gather(
-        self,
-        group: int,
-        table: PlainTable,
-        batch: object,
-        term: int | None = None,
-        lane: OfferStream | None = None,
-    ) -> LazyFuture | None:
-        """Offer a small write to `group`, together with others. The future ends with its index, or as that of `propose`.
-
-        None: it must be offered by itself. Raises UnavailableError if too much waits.
-        """
-        return self._engine.gather(group, table, batch, term, lane)
 
     def decides_alone(self, group: int = GROUP) -> bool:
         """Whether what this node has applied of `group` is all that was ever acknowledged: then a read needs no more than that.
@@ -440,7 +418,7 @@ class Node:
     def confirm_each(self, groups: Sequence[int], lease: bool = False) -> dict[int, int]:
         """As `confirm_quickly` for all `groups` at once. Returns those that are confirmed, with the index that they applied."""
         self._engine.check_running()
-        if is_completing():
+        if is_engine_thread():
             return {}
         asked = {}
         for group in groups:
@@ -494,7 +472,7 @@ class Node:
 
     def catch_up(self, group: int, needed: int) -> None:
         """Wait until entry `needed` of `group` is applied here. Raises UnavailableError if that takes too long."""
-        if is_completing() and (machine := self.machines.get(group)) is not None and machine.applied_index < needed:
+        if is_engine_thread() and (machine := self.machines.get(group)) is not None and machine.applied_index < needed:
             self._engine.apply_for_callback(group, lambda: machine.applied_index >= needed)
         if (later := self.applying(group, needed)) is not None:
             self._engine.answer(later, left_s(2 * self.options.read_timeout_s))

@@ -9,20 +9,19 @@ import re
 import textwrap
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Final, Protocol, cast, runtime_checkable
+from typing import Any, Final
 
 import pyarrow as pa
 
-from marble.database import Backend
-from marble.database.partitions import Partitions, bytes_there
 from marble.database.printed_values import printed
-from marble.database.single_rows import Part
 from marble.database.values import is_number
 from marble.errors import UsageError
-from marble.lsm.machine import TableMachine
-from marble.lsm.view import TableView
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
+from marble.node.local_replica import LocalReplica
+from marble.router.partitions import bytes_there
+from marble.router.route import GroupRoute
+from marble.router.router import Router
 from marble.sql.processes import QueryProcesses, limited_query
 from marble.transport.security.tokens import Access, Principal
 
@@ -33,22 +32,6 @@ TEXT_CHARS_MAX: Final = 300
 
 QUERY_TIMEOUT_S: Final = 4.0
 """Below what the port gives to a request."""
-
-
-class ViewedTables(Protocol):
-    """The node's `marble.database.Backend`, as far as the page needs more than that."""
-
-    machine: TableMachine
-
-    def view(self, table: TableInfo, consistency: str) -> TableView: ...
-    def status(self) -> dict[str, Any]: ...
-
-
-@runtime_checkable
-class CountedTables(Protocol):
-    """A `marble.database.Backend` that knows how many rows a table has."""
-
-    def row_count(self, table: TableInfo) -> int: ...
 
 
 class PageData:
@@ -66,8 +49,8 @@ class PageData:
 
     def __init__(
         self,
-        backend: ViewedTables,
-        partitions: Callable[[str | None], AbstractContextManager[Partitions]],
+        backend: LocalReplica,
+        partitions: Callable[[str | None], AbstractContextManager[Router]],
         queries: QueryProcesses | None = None,
     ) -> None:
         self._backend = backend
@@ -97,7 +80,7 @@ class PageData:
                 places = _places(partitions, info, self._offline(info))
                 counts = [place["rows"] for place in places]
                 return {"partitions": places, "rows": None if None in counts else sum(counts)}
-            return _as_text(partitions.scan(info, ScanRequest(limit=ROWS_SHOWN, consistency="local")).read_all())
+            return _as_text(partitions.route(info).scan(ScanRequest(limit=ROWS_SHOWN, consistency="local")).read_all())
 
     def _offline(self, table: TableInfo) -> set[int]:
         """The partitions of `table` that the node's status calls offline."""
@@ -115,7 +98,7 @@ class PageData:
             return described | {"bytes": None, "partitions": info.partitioning.count}
         return described | {"bytes": self._backend.machine.table_bytes.get(info.id, 0), "partitions": 0}
 
-    def _query(self, backend: Partitions, tables: Sequence[TableInfo], text: str) -> dict[str, Any]:
+    def _query(self, backend: Router, tables: Sequence[TableInfo], text: str) -> dict[str, Any]:
         from marble.database.sql import read
         from marble.sql.statements import is_query
 
@@ -125,7 +108,7 @@ class PageData:
             if not is_query(text):
                 raise UsageError("this page only reads: write a query that begins with select")
             try:
-                rows = read(cast(Backend, backend), tables, text, None, limited_query)
+                rows = read(backend, tables, text, None, limited_query)
             except UsageError as error:
                 raise UsageError(_shortened(str(error))) from None
         return _as_text(rows) | {"count": rows.num_rows}
@@ -137,7 +120,7 @@ def _shortened(error: str) -> str:
     return textwrap.shorten(cause, TEXT_CHARS_MAX, placeholder=" …")
 
 
-def _places(partitions: Partitions, table: TableInfo, offline: Collection[int]) -> list[dict[str, Any]]:
+def _places(partitions: Router, table: TableInfo, offline: Collection[int]) -> list[dict[str, Any]]:
     """Where the partitions of `table` are, and how large. An `offline` one is not asked: it may still name its last leader."""
     voters = () if table.partitioning is None else table.partitioning.voters
 
@@ -145,18 +128,18 @@ def _places(partitions: Partitions, table: TableInfo, offline: Collection[int]) 
         nothing = {"leader": None, "moves": False, "rows": None, "bytes": None}
         return {"number": number, "nodes": voters[number], "offline": number in offline} | nothing
 
-    def ask(number: int, part: Part) -> dict[str, Any]:
-        status: Mapping[str, Any] = part.backend.status()
+    def ask(number: int, part: GroupRoute) -> dict[str, Any]:
+        status: Mapping[str, Any] = part.group.status()
         return unknown(number) | {
             "nodes": status["members"],
             "leader": status["leader_id"] or None,
             "moves": set(status["members"]) != set(voters[number]),
-            "rows": part.backend.row_count(part.info) if isinstance(part.backend, CountedTables) else None,
+            "rows": part.count_rows("local"),
             "bytes": bytes_there(part, status),
         }
 
-    return partitions.ask_all(
-        table, lambda number, part: unknown(number) if number in offline else ask(number, part), unknown
+    return partitions.partitions(table).ask_all(
+        len(voters), lambda number, part: unknown(number) if number in offline else ask(number, part), unknown
     )
 
 

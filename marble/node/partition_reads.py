@@ -16,7 +16,7 @@ from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView
 from marble.node.held_reads import holding
 from marble.node.node import Node
-from marble.runtime.settling import is_completing
+from marble.runtime.engine_thread import is_engine_thread
 
 
 def views_of(
@@ -47,7 +47,7 @@ def look_up(
 
 def _ready(node: Node, groups: Collection[int], linearizable: bool, lease: bool) -> list[int]:
     """Those of `groups` that have applied what a read must see."""
-    if is_completing():
+    if is_engine_thread():
         return []
     ready = {group for group in groups if not linearizable or node.decides_alone(group)}
     return [*ready, *node.confirm_each([group for group in groups if group not in ready], lease)]

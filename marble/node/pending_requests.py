@@ -153,7 +153,7 @@ class PendingRequests:
         writes = self._replicator.take_queued()
         for write in writes:
             # A line must not wait for a row lock: the step that releases it may be behind it in the client's window.
-            lane = OfferStream(patient=False) if write.is_ordered else None
+            lane = OfferStream(patient=False) if write.is_of_line else None
             offer = Offer(write.proposal, write, write.term, lane, now)
             if self._lacks_space():
                 self._refuse([offer], disk_full(self._options.node_id))
@@ -453,8 +453,8 @@ class PendingRequests:
         for offer in self._offers:
             refusal = None if offer.lane is None else offer.lane.refusal
             if isinstance(offer.future, QueuedWrite) and offer.future.follows_refusal:
-                refusal = UnavailableError("an earlier write of its stream was refused")
-            if refusal is None:
+                offer.future.skip()
+            elif refusal is None:
                 kept.append(offer)
             else:
                 self._refuse([offer], refusal)

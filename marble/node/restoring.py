@@ -21,7 +21,7 @@ from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.key_ranges import RESTORING, KeySpan
 from marble.model.schema import TableInfo
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind
 
@@ -31,7 +31,7 @@ COUNT_MAX: Final = 2**62
 """The largest restored count. Merges add one at a time and do not check for overflow."""
 
 
-def begin(backend: LocalBackend, table: int, stamp: Stamp | None = None, *, local: bool = False) -> Future[Any]:
+def begin(backend: LocalReplica, table: int, stamp: Stamp | None = None, *, local: bool = False) -> Future[Any]:
     """Close the table with this id. Raises UsageError if it has rows, or gets its keys from other partitions."""
     info = _table(backend, table, local)
     if info.span is None and _machine(backend, local).read(info.id).row_count:
@@ -42,7 +42,7 @@ def begin(backend: LocalBackend, table: int, stamp: Stamp | None = None, *, loca
 
 
 def fill(
-    backend: LocalBackend, table: int, rows: pa.Buffer, stamp: Stamp | None = None, *, local: bool = False
+    backend: LocalReplica, table: int, rows: pa.Buffer, stamp: Stamp | None = None, *, local: bool = False
 ) -> Future[Any]:
     """Store `rows`, the payload of a WRITE under this id: the table may have been altered since. Raises UsageError if they are not."""
     info = _table(backend, table, local).as_of(table)
@@ -55,19 +55,19 @@ def fill(
     return backend.propose(EntryKind.FILL_SPAN, table, rows, stamp=stamp, local=local)
 
 
-def end(backend: LocalBackend, table: int, stamp: Stamp | None = None, *, local: bool = False) -> Future[Any]:
+def end(backend: LocalReplica, table: int, stamp: Stamp | None = None, *, local: bool = False) -> Future[Any]:
     """Let the table answer for all its rows."""
     info = _table(backend, table, local)
     return backend.propose(EntryKind.SET_SPAN, info.id, payload.encode_span(KeySpan(1)), stamp=stamp, local=local)
 
 
-def _machine(backend: LocalBackend, local: bool) -> TableMachine:
+def _machine(backend: LocalReplica, local: bool) -> TableMachine:
     machine = backend.own if local else backend.machine
     assert machine is not None  # It has the table.
     return machine
 
 
-def _table(backend: LocalBackend, table: int, local: bool) -> TableInfo:
+def _table(backend: LocalReplica, table: int, local: bool) -> TableInfo:
     info = _machine(backend, local).table(table)
     if info.partitioning is not None:
         raise UsageError(f"the rows of table {info.name!r} are in partitions: restore each of them")

@@ -10,8 +10,9 @@ from typing import Any, Final, NamedTuple
 from marble._core.node import QueuedWrite
 from marble._core.raft import Proposal
 from marble.errors import MarbleError, UnavailableError, UsageError
+from marble.model.refusals import too_large
 from marble.raft.messages import ReadState
-from marble.runtime.settling import EngineFuture
+from marble.runtime.engine_thread import EngineFuture
 from marble.types import EntryKind
 
 _DRIVERS_KINDS: Final = (EntryKind.HARD_STATE, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.SNAPSHOT)
@@ -52,10 +53,7 @@ def check_proposal(proposal: Proposal, bytes_max: int) -> EntryKind:
     if kind in _DRIVERS_KINDS:
         raise UsageError(f"entries of kind {kind.name} are made by the node alone")
     if proposal.nbytes > bytes_max:
-        raise UsageError(
-            f"the entry takes {proposal.nbytes} bytes, more than max_entry_size ({bytes_max}): write fewer rows at a time, as Table.write "
-            "does by itself; a single row must fit"
-        )
+        raise too_large(proposal.nbytes, bytes_max)
     return kind
 
 

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from typing import TYPE_CHECKING, Any, Final
 
-from marble.runtime.settling import EngineFuture
 from marble.runtime.threads import Outcome, call_back
 
 _NOT_YET: Final[Any] = object()
@@ -16,7 +15,7 @@ _NOT_YET: Final[Any] = object()
 _making = threading.Lock()
 
 
-class LazyFuture(EngineFuture):
+class LazyFuture(Outcome):
     """A `concurrent.futures.Future` that cannot be cancelled, and makes what `Future` consists of when that is first asked for.
 
     Rule 1: the outcome is stored before anybody looks whether the rest is there, and the rest is made before anybody looks for the
@@ -93,9 +92,3 @@ class LazyFuture(EngineFuture):
                 super().set_result(self._outcome)
             elif self._failure is not _NOT_YET:
                 super().set_exception(self._failure)
-
-
-class ClientFuture(LazyFuture):
-    """One that a client's thread ends, so that an engine's may wait for it."""
-
-    _is_an_engines = False

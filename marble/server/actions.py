@@ -18,13 +18,12 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.flight as flight
 
-from marble.client.client import ACTIONS_OF
 from marble.errors import ForbiddenError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.model.refusals import CANNOT_LEAD, table_dropped
 from marble.model.schema import TableInfo, check_table_name
 from marble.node.held_views import HOLDS_MAX, UNREAD_MAX_S
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.node.node import GROUP
 from marble.replica.futures import Committed
 from marble.server import action_bodies, session_ids
@@ -40,6 +39,7 @@ from marble.transport.wire import acks, calls, json_values
 from marble.transport.wire import tables as wire
 from marble.transport.wire.errors import Unsupported
 from marble.transport.wire.json_values import decode_json
+from marble.transport.wire.tables import ACTIONS_OF
 from marble.types import Change, EntryKind, Role
 from marble.web.health import as_json
 from marble.web.monitoring import Monitoring
@@ -159,7 +159,7 @@ class Actions:
 
     def __init__(
         self,
-        backend: LocalBackend,
+        backend: LocalReplica,
         relays: Relays,
         wait: Waiter,
         confirm: Callable[[], None],

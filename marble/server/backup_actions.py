@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.node import restoring
-from marble.node.local import LocalBackend, check_backup
+from marble.node.local_replica import LocalReplica, check_backup
 from marble.server import action_bodies
 from marble.server.bodies import aligned, stamp_of
 from marble.transport.port.authentication import demand
@@ -42,7 +42,7 @@ class AtLeader(Protocol):
 class BackupActions:
     """See the head of this module. `handlers` has them by name; parameters are those of `marble.server.actions.Actions`."""
 
-    def __init__(self, backend: LocalBackend, wait: Waiter, confirm: Callable[[], None], at_leader: AtLeader) -> None:
+    def __init__(self, backend: LocalReplica, wait: Waiter, confirm: Callable[[], None], at_leader: AtLeader) -> None:
         self._backend = backend
         self._node = backend.node
         self._machine = backend.machine
@@ -133,7 +133,7 @@ class BackupActions:
         context: Any,
         body: bytes | pa.Buffer,
         name: str,
-        step: Callable[[LocalBackend, int, acks.Stamp | None], Future[Any]],
+        step: Callable[[LocalReplica, int, acks.Stamp | None], Future[Any]],
     ) -> bytes:
         table = decode_json(body, action_bodies.Restore, name, acks.STAMP_BYTES_MAX).id
         return self._done(context, name, body, table, lambda stamp: step(self._backend, table, stamp))

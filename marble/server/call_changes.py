@@ -11,12 +11,15 @@ import pyarrow as pa
 
 from marble._core.lsm import tables_of_parts
 from marble._core.node import AWAIT_LEASE, ClientCalls, Replicator
+from marble._core.raft import decode_payload
 from marble.errors import InvariantError, MarbleError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
+from marble.model.alteration import check_filled
 from marble.model.joint_changes import StepKind
 from marble.model.leases import LEASES
-from marble.node.local import LocalBackend
+from marble.model.refusals import too_large
+from marble.node.local_replica import LocalReplica
 from marble.node.node import GROUP
 from marble.runtime.deadlines import TIMEOUT_MAX_S
 from marble.server.action_bodies import AwaitLease
@@ -48,7 +51,7 @@ class CallChanges:
         Of the call that is the stream.
     """
 
-    def __init__(self, backend: LocalBackend, context: Any) -> None:
+    def __init__(self, backend: LocalReplica, context: Any) -> None:
         self._backend = backend
         self._context = context
 
@@ -62,26 +65,42 @@ class CallChanges:
         except Exception as error:
             stream.failed(number, explain(error))
 
-    def _writable(self, group: int) -> LocalBackend:
+    def _writable(self, group: int) -> LocalReplica:
         demand(self._context, Access.WRITE, ANYWHERE)
         return self._backend if group == GROUP else self._backend.replica_of(group)
 
-    def _await_lease(self, backend: LocalBackend, body: pa.Buffer, tell: Callable[[bool], object]) -> None:
+    def _await_lease(self, backend: LocalReplica, body: pa.Buffer, tell: Callable[[bool], object]) -> None:
         demand_leases(self._context, backend.group, backend.machine)
         asked = checked_wait(body[: LEASE_BYTES_MAX + 1].to_pybytes().rstrip(b"\0"))
         if not backend.replica.leading_term:
             raise UnavailableError("this node does not lead: wait for the lease where you have asked for it")
         backend.machine.lease_lines.join(*asked, tell)
 
-    def check_call(self, kind: int, group: int, body: pa.Buffer) -> tuple[Replicator, pa.Buffer]:
+    def check_call(self, kind: int, group: int, table: int, body: pa.Buffer) -> tuple[Replicator, pa.Buffer]:
         """See `marble._core.node.WritesOwner`."""
         backend = self._writable(group)
         if kind == EntryKind.LEASE:
             data = checked_lease(self._context, backend, body)
+        elif kind in (EntryKind.WRITE, EntryKind.DELETE):
+            data = _checked_rows(self._context, backend, EntryKind(kind), table, body)
         else:
             check_size(body, backend.entry_bytes_max)
             data = checked_transaction(self._context, backend, body, EntryKind(kind))
         return backend.node.replicator(group), data
+
+
+def _checked_rows(context: Any, backend: LocalReplica, kind: EntryKind, table: int, body: pa.Buffer) -> pa.Buffer:
+    """`body` as the payload of a WRITE or DELETE. The native check has declined it, so this mostly says what is wrong."""
+    if body.size > backend.entry_bytes_max:
+        raise too_large(body.size, backend.entry_bytes_max)
+    _check_parts(context, backend, [payload.Operation(kind, table, body)])
+    present = backend.machine.table(table)
+    if present.partitioning is not None:
+        raise UsageError(f"table {present.name!r} has partitions: write its rows into their groups")
+    if kind is EntryKind.WRITE and present.id != table:
+        written = present.as_of(table)
+        check_filled(decode_payload(body, written.schema).num_rows, written, present)
+    return body
 
 
 def check_size(body: bytes | pa.Buffer, limit: int) -> None:
@@ -97,7 +116,7 @@ def demand_leases(context: Any, group: int, machine: TableMachine) -> None:
         demand(context, Access.WRITE, names[0] if names else ANYWHERE)
 
 
-def checked_lease(context: Any, backend: LocalBackend, body: bytes | pa.Buffer) -> pa.Buffer:
+def checked_lease(context: Any, backend: LocalReplica, body: bytes | pa.Buffer) -> pa.Buffer:
     """`body` as the payload of a LEASE, if its sender may."""
     demand_leases(context, backend.group, backend.machine)
     return payload.encode_lease(payload.decode_lease(aligned(body, LEASE_BYTES_MAX)))
@@ -110,7 +129,7 @@ def checked_wait(body: bytes | pa.Buffer) -> tuple[str, float, float, float | No
     return asked.name, min(asked.free_s, TIMEOUT_MAX_S), min(asked.wait_s, LEASE_WAIT_MAX_S), waited_s
 
 
-def checked_transaction(context: Any, backend: LocalBackend, body: bytes | pa.Buffer, kind: EntryKind) -> pa.Buffer:
+def checked_transaction(context: Any, backend: LocalReplica, body: bytes | pa.Buffer, kind: EntryKind) -> pa.Buffer:
     """`body` as the payload of a `kind`, whose operations and conditions fit the tables that there are, and its sender's rights."""
     data = aligned(body, len(body))
     if kind is EntryKind.JOINT and payload.decode_step(data).kind not in CALLERS_STEPS:
@@ -128,12 +147,13 @@ def checked_transaction(context: Any, backend: LocalBackend, body: bytes | pa.Bu
     return data
 
 
-def _check_parts(context: Any, backend: LocalBackend, parts: list[payload.Condition | payload.Operation]) -> None:
+def _check_parts(context: Any, backend: LocalReplica, parts: list[payload.Condition | payload.Operation]) -> None:
     for part in parts:
         if isinstance(part, payload.Condition) and part.table == LEASES.id:
             payload.decode_condition(part, LEASES)
             continue
         backend.await_definition(part.table)
+        backend.check_known(part.table)
         info = backend.machine.table(part.table)
         written = info.as_of(part.table)
         if isinstance(part, payload.Condition):

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 from marble._core.lsm import Reader
 from marble._core.node import Replicator, scan_small
 from marble._core.rows import KeyCodec
-from marble.database.backend import check_scan
+from marble.database.read_arguments import check_scan
 from marble.errors import MarbleError, UnavailableError
 from marble.lsm.catalog import Catalog
 from marble.lsm.keyrange import KeyRange
@@ -31,7 +31,7 @@ from marble.model.schema import TableInfo, expired_rows
 from marble.model.selection import filter_rows
 from marble.model.table_options import expired_until
 from marble.node.held_reads import holding
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.transport.port.authentication import demand
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire.tables import encode_tables
@@ -88,7 +88,7 @@ def or_elsewhere[**P, T](method: Callable[P, T]) -> Callable[P, T | None]:
 class CallReads:
     """Those of one client's stream, whose `context` this is: see `marble._core.net.ClientCalls`."""
 
-    def __init__(self, backend: LocalBackend, context: Any) -> None:
+    def __init__(self, backend: LocalReplica, context: Any) -> None:
         self._backend = backend
         self._node = backend.node
         self._context = context

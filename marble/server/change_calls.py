@@ -18,7 +18,7 @@ import pyarrow as pa
 from marble._core.node import ClientCalls
 from marble.errors import InvariantError, MarbleError, UnavailableError
 from marble.node.feed import LocalFetch
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.runtime.later import later
 from marble.server.change_streams import HEARTBEAT_S, LeaderCheck, subscribed_group, subscribed_table
 from marble.server.write_streams import abroad
@@ -45,7 +45,7 @@ _log = logging.getLogger("marble.server")
 @dataclass(eq=False)
 class _Call:
     number: int
-    backend: LocalBackend
+    backend: LocalReplica
     check_rights: Callable[[], None]
     leaders: LeaderCheck
     fetch: LocalFetch | None = None
@@ -59,7 +59,7 @@ class _Call:
 class ChangeCalls:
     """The fetches of one request stream, whose call has this `context`. Thread-safe."""
 
-    def __init__(self, backend: LocalBackend, context: Any) -> None:
+    def __init__(self, backend: LocalReplica, context: Any) -> None:
         self._backend = backend
         self._context = context
         self._given = backend.node.metrics.counter("changes_bytes_given")

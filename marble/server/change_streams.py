@@ -16,14 +16,14 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.flight as flight
 
-from marble.database.subscription import Subscription
 from marble.errors import MarbleError, NotLeaderError, UnavailableError, UsageError
 from marble.model.changes import INDEX, ChangesRequest, ChangeStep
 from marble.model.partitioning import LOCAL_GROUP, partition_of
 from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo, check_whole
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.node.node import GROUP
+from marble.router.subscription import Subscription
 from marble.server.write_streams import abroad
 from marble.transport.wire.changes import ChangesTicket, encode_step, stream_schema
 from marble.transport.wire.errors import to_flight_error
@@ -38,7 +38,7 @@ LEADERLESS_S: Final = 5.0
 class LeaderCheck:
     """Notices that the node of `backend` may be cut off from the cluster."""
 
-    def __init__(self, backend: LocalBackend) -> None:
+    def __init__(self, backend: LocalReplica) -> None:
         self._backend = backend
         self._led = time.monotonic()
 
@@ -50,7 +50,7 @@ class LeaderCheck:
             raise UnavailableError("this node knows no leader, and may be cut off: ask another one")
 
 
-def not_held(backend: LocalBackend, group: int) -> MarbleError:
+def not_held(backend: LocalReplica, group: int) -> MarbleError:
     """Why this node does not answer for `group`."""
     home, number = partition_of(group)
     own = backend.node.options.node_id
@@ -67,7 +67,7 @@ def not_held(backend: LocalBackend, group: int) -> MarbleError:
     return NotLeaderError(f"node {own} does not hold partition {number} of table {info.name!r}", endpoint)
 
 
-def subscribed_group(backend: LocalBackend, group: int) -> LocalBackend:
+def subscribed_group(backend: LocalReplica, group: int) -> LocalReplica:
     """This node's replica of `group`, also after its tables were dropped. Raises `not_held` if there is none."""
     if group == GROUP:
         return backend
@@ -80,7 +80,7 @@ def subscribed_group(backend: LocalBackend, group: int) -> LocalBackend:
     return dropped
 
 
-def subscribed_table(backend: LocalBackend, name: str, id_: int | None) -> TableInfo:
+def subscribed_table(backend: LocalReplica, name: str, id_: int | None) -> TableInfo:
     """The table that a subscriber names, also after its drop. Blocks only if this replica may not know it yet."""
     if id_ is None:
         backend.confirm()  # The name may be that of another table by now.
@@ -109,7 +109,7 @@ class ChangeStreams:
 
     def __init__(
         self,
-        backend: LocalBackend,
+        backend: LocalReplica,
         counted: Callable[[], contextlib.AbstractContextManager[None]],
         check_running: Callable[[], None],
     ) -> None:
@@ -121,7 +121,7 @@ class ChangeStreams:
         self._open: set[Subscription] = set()
 
     def begin(
-        self, asked: ChangesTicket, still: Callable[[], None], dropped: LocalBackend | None = None
+        self, asked: ChangesTicket, still: Callable[[], None], dropped: LocalReplica | None = None
     ) -> flight.GeneratorStream:
         """The stream for `asked`, which lasts while `still` does not raise. `dropped`: it is of this partition, which has ended."""
         backend = dropped or self._backend

@@ -13,7 +13,7 @@ from marble._core.node import ClientCalls, ClientWrites, Replicator
 from marble._core.plain import checked_keys, checked_table
 from marble._core.rows import PlainTable
 from marble.errors import UnavailableError, UsageError
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.server.call_changes import CallChanges, explain
 from marble.server.call_reads import CallReads, or_elsewhere
 from marble.server.change_calls import ChangeCalls
@@ -28,7 +28,7 @@ from marble.types import EntryKind
 class ClientStreams:
     """Takes the streams of all clients. Thread-safe."""
 
-    def __init__(self, backend: LocalBackend) -> None:
+    def __init__(self, backend: LocalReplica) -> None:
         self._backend = backend
         self._lock = threading.Lock()
         self._streams: set[PartWrites | ClientCalls] = set()
@@ -83,7 +83,7 @@ class _Writes:
 
     explain = staticmethod(explain)
 
-    def __init__(self, backend: LocalBackend, context: Any, name: str | None = None) -> None:
+    def __init__(self, backend: LocalReplica, context: Any, name: str | None = None) -> None:
         self.check_call = CallChanges(backend, context).check_call
         self._backend = backend
         self._context = context
@@ -94,7 +94,7 @@ class _Writes:
         return ClientWrites(node.replication.replicators, self, node.options.entry_bytes_max)
 
     @or_elsewhere
-    def open_line(self, group: int, table: int, kind: int) -> tuple[Replicator, int, PlainTable] | None:
+    def find_target(self, group: int, table: int, kind: int) -> tuple[Replicator, int, PlainTable] | None:
         machine = self._backend.shared_machine(group)
         version, info = machine.catalog_version, machine.table(self._name or table)
         demand(self._context, Access.WRITE, info.name)
@@ -108,7 +108,7 @@ class _Writes:
 class _Calls(CallReads):
     """The owner of one `ClientCalls`."""
 
-    def __init__(self, backend: LocalBackend, context: Any) -> None:
+    def __init__(self, backend: LocalReplica, context: Any) -> None:
         super().__init__(backend, context)
         self.fetches, self.entries = ChangeCalls(backend, context), EntryCalls(backend, context)
         self._changes = CallChanges(backend, context)

@@ -17,12 +17,12 @@ import pyarrow.compute as pc
 from marble._core.node import ClientCalls
 from marble._core.plain import plain_table
 from marble._core.raft import encode_payload, touched_tables
-from marble.database.subscription import Subscription
 from marble.errors import MarbleError, NotLeaderError, UsageError
 from marble.model.changes import DELETE, INDEX, OPERATION, WRITE, ChangesRequest, ChangeStep
 from marble.model.schema import TableInfo
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.node.node import GROUP
+from marble.router.subscription import Subscription
 from marble.runtime.later import later
 from marble.server.change_streams import HEARTBEAT_S
 from marble.transport.port.authentication import demand, may
@@ -36,7 +36,7 @@ WINDOW_BYTES: Final = 256 * 1024
 
 @dataclass(eq=False)
 class _Call:
-    backend: LocalBackend
+    backend: LocalReplica
     changes: Subscription
     table: TableInfo | None
     """The table whose entries the client gets. None: the first change ends the call."""
@@ -48,7 +48,7 @@ class _Call:
 class EntryCalls:
     """The calls of one request stream, whose call has this `context`. Thread-safe."""
 
-    def __init__(self, backend: LocalBackend, context: Any) -> None:
+    def __init__(self, backend: LocalReplica, context: Any) -> None:
         self._backend = backend
         self._context = context
         self._given = backend.node.metrics.counter("changes_bytes_given")

@@ -21,15 +21,15 @@ import pyarrow.flight as flight
 
 import marble.transport.wire.flight_sql as wire
 from marble.config.sql import SqlConfig
-from marble.database import Backend
 from marble.database.rows import check_valid
 from marble.database.sql import described, ingest, read, run, run_each
 from marble.database.sql_attempts import UPDATE_ATTEMPTS, one_turn
 from marble.database.values import pieces
 from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, ProtocolError, UnavailableError, UsageError
 from marble.model.schema import TableInfo
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.node.status import versions
+from marble.router.router import Router
 from marble.server.caller_partitions import CallerPartitions
 from marble.server.ingestion import fitted, looked_ahead, target_of
 from marble.server.sql_caller import Act, Caller
@@ -112,7 +112,7 @@ class FlightSql:
         Where the rows of tables with partitions are.
     """
 
-    def __init__(self, backend: LocalBackend, act: Act, queries: QueryProcesses, partitions: CallerPartitions) -> None:
+    def __init__(self, backend: LocalReplica, act: Act, queries: QueryProcesses, partitions: CallerPartitions) -> None:
         self._backend = backend
         self._act = act
         self._partitions = partitions
@@ -243,11 +243,11 @@ class FlightSql:
         with one_turn(self._backend) as turn:
             for left in reversed(range(UPDATE_ATTEMPTS)):
                 with self._caller(context) as caller:
-                    backend = cast(Backend, caller)
+                    backend = cast(Router, caller)
                     if rows:
-                        found = run_each(backend, text, rows, limited_query, RETURNED_BYTES_MAX)
+                        found = run_each(backend, text, rows, limited_query, RETURNED_BYTES_MAX, caller.apart)
                     else:
-                        found = [run(backend, text, None, limited_query, RETURNED_BYTES_MAX)]
+                        found = [run(backend, text, None, limited_query, RETURNED_BYTES_MAX, caller.apart)]
                     returns = not is_query(text) and has_rows(text)
                     if returns:
                         _handle("", pa.concat_tables(found))  # It must fit before anything is done.
@@ -281,9 +281,9 @@ class FlightSql:
         parameters = exact([column[0] for column in rows.columns]) if rows else unknown_values(parameter_names(text))
         if not is_query(text):
             with self._caller(context) as caller:
-                return described(cast(Backend, caller), text, parameters, limited_query)
+                return described(cast(Router, caller), text, parameters, limited_query)
         with self._caller(context) as caller:
-            ask = partial(read, cast(Backend, caller), caller.tables(), parameters=parameters, ask=limited_query)
+            ask = partial(read, cast(Router, caller), caller.tables(), parameters=parameters, ask=limited_query)
             return columns_of(text, ask)
 
     def _ingest(self, context: Any, asked: Any, reader: Any) -> int:
@@ -302,7 +302,7 @@ class FlightSql:
         with self._caller(context) as caller:
             try:
                 for batch in rows:
-                    ingest(cast(Backend, caller), info, batch)
+                    ingest(cast(Router, caller), info, batch, caller.apart)
                     caller.flush()
                     count += batch.num_rows
             finally:

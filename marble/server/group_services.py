@@ -15,7 +15,7 @@ import pyarrow.flight as flight
 
 from marble.errors import MarbleError, UnavailableError
 from marble.model.known_cluster import check_meant
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.node.node import GROUP
 from marble.server.caller_partitions import CallerPartitions
 from marble.server.change_streams import not_held
@@ -41,7 +41,7 @@ class GroupServices:
 
     def __init__(
         self,
-        backend: LocalBackend,
+        backend: LocalReplica,
         watch: Monitoring,
         credentials: Callable[[], Credentials],
         sql: QueryProcesses | None = None,
@@ -112,7 +112,7 @@ class GroupServices:
                 raise
         return self.main.do_get(context, ticket, dropped)
 
-    def _dropped(self, context: Any) -> LocalBackend | None:
+    def _dropped(self, context: Any) -> LocalReplica | None:
         """What is left of the partition that this call is for, if it has ended with its tables."""
         headers: CallHeaders | None = context.get_middleware(CallHeaders.KEY)
         if headers is None:

@@ -10,11 +10,12 @@ import math
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final, Self
 
 from marble._core.lsm import BlockCache
-from marble.client.client import ClientOptions
+from marble.client.client import ClientOptions, ClusterClient
 from marble.config import HttpConfig, RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.config.cluster import ENTRY_BYTES_MAX
 from marble.errors import UnavailableError
@@ -23,18 +24,18 @@ from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
 from marble.memory import FreedMemory
 from marble.model.partitioning import LOCAL_GROUP
-from marble.node.local import LocalBackend
+from marble.node.host import NodeHost
+from marble.node.local_replica import LocalReplica
 from marble.node.node import GROUP, Node
 from marble.node.options import NodeOptions
 from marble.node.page_data import PageData
+from marble.router.router import Router
 from marble.runtime.env import SystemFiles
 from marble.runtime.memory_shares import MemoryShares
 from marble.runtime.metrics import Metrics
 from marble.server.caller_partitions import VIEW_TIMEOUT_S, CallerPartitions
 from marble.server.flight_sql import limits_of
 from marble.server.group_services import GroupServices
-from marble.server.node_client import Replicas
-from marble.server.partition_clients import PartitionClients
 from marble.server.service import TablesService
 from marble.sql.processes import QueryProcesses
 from marble.transport.link.options import TransportOptions
@@ -42,7 +43,7 @@ from marble.transport.link.tuning import options_for
 from marble.transport.port.flight import FlightTransport
 from marble.transport.port.relay import Authority
 from marble.transport.security.credentials import TokenFile
-from marble.transport.security.files import BEARER, TOKEN_HEADER
+from marble.transport.security.files import BEARER, TOKEN_HEADER, Credentials
 from marble.transport.security.reloading import WatchedSecurity
 from marble.types import Change
 from marble.web.monitoring import Monitoring
@@ -55,6 +56,9 @@ HANDOVER_SHARE: Final = 0.3
 
 FINISH_S: Final = 0.5
 """How long writes that are under way get to be answered by the new leaders, through this node. What is not is sent again by its client."""
+
+WRITES_END_S: Final = 1.0
+"""How long the pending writes of the program that embeds the node may take then."""
 
 STOP_SHARE: Final = 0.6
 """Of the time that a stop may take, how much is for calls and links."""
@@ -117,14 +121,8 @@ def _monitor(
     )
 
 
-def _partitions(backend: LocalBackend, watched: WatchedSecurity, token: Callable[[], str] | None) -> PartitionClients:
-    """How this process reaches partitions."""
-    return PartitionClients(
-        Replicas(backend),
-        lambda: backend.node.endpoints.values(),
-        lambda: replace(watched.relay_credentials(), token=token),
-        ClientOptions(),
-    )
+def _with_token(watched: WatchedSecurity, token: Callable[[], str] | None) -> Credentials:
+    return replace(watched.relay_credentials(), token=token)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,12 +133,12 @@ class RunningServer:
     ----------
     service, groups
         Answers for group 0; for all of them.
-    local_tables
-        The machine of the tables that are this node's alone.
-    partitions
-        How this process reaches partitions.
+    catalog
+        Group 0, with the tables that are this node's alone.
+    credentials
+        What this process brings to other nodes.
     callers
-        How those do who ask this node in SQL, and those who look at its page.
+        The routers of those that ask this node in SQL, and of those that look at its page.
     token
         Gives the token that this process brings to other nodes, if it has one.
     """
@@ -150,10 +148,11 @@ class RunningServer:
     service: TablesService
     groups: GroupServices
     monitoring: Monitoring
-    local_tables: TableMachine
-    partitions: PartitionClients
+    catalog: LocalReplica
+    credentials: Callable[[], Credentials]
     callers: tuple[CallerPartitions, ...]
     token: Callable[[], str] | None
+    _routers: list[Router] = field(default_factory=list)
 
     @classmethod
     def start(
@@ -196,10 +195,8 @@ class RunningServer:
             stack.callback(node.stop)
             monitoring = _monitor(node, data_dir, flight, watched, http)
             stack.callback(monitoring.stop)
-            backend = LocalBackend(node, machine, lease_reads=config.lease_reads)
+            backend = LocalReplica(node, machine, lease_reads=config.lease_reads)
 
-            partitions = _partitions(backend, watched, token)
-            stack.callback(partitions.stop)
             queries = None if sql is None else QueryProcesses(limits_of(sql))
             asking_s = VIEW_TIMEOUT_S if queries is None else queries.limits.timeout_s
             callers = stack.enter_context(CallerPartitions(backend, watched.relay_credentials, asking_s))
@@ -220,16 +217,23 @@ class RunningServer:
             )
             monitoring.start()
             stack.pop_all()
-        return cls(node, flight, groups.main, groups, monitoring, local_tables, partitions, (callers, viewers), token)
+        catalog = LocalReplica(node, machine, local_tables, lease_reads=config.lease_reads)
+        credentials = partial(_with_token, watched, token)
+        return cls(node, flight, groups.main, groups, monitoring, catalog, credentials, (callers, viewers), token)
+
+    def open_router(self, *, forwards: bool) -> Router:
+        """For the program that embeds the node. It ends with the server. `forwards`: see `Router`."""
+        node, options = self.node, ClientOptions()
+        own = node.endpoints.get(node.options.node_id)
+        others = [each for each in node.endpoints.values() if each != own] or [*node.endpoints.values()]
+        cluster = ClusterClient(others, options, self.credentials, lambda: node.endpoints.values())
+        self._routers.append(router := Router(NodeHost(self.catalog), cluster, options.timeout_s, forwards=forwards))
+        return router
 
     @property
     def _authority(self) -> Authority:
         """The rights that this process has at other nodes."""
         return [] if self.token is None else [(TOKEN_HEADER.encode(), (BEARER + self.token()).encode())]
-
-    def ask_leader(self, name: str, body: bytes) -> bytes:
-        """Have the leader do an action that may be repeated."""
-        return self.service.ask_leader(name, body, self._authority)
 
     def check_change(self, changes: Sequence[Change], endpoints: Mapping[int, str], *, force: bool) -> None:
         """See `marble.server.admission.check_change`."""
@@ -242,7 +246,8 @@ class RunningServer:
         self.groups.finish(min(FINISH_S, timeout_s / 10))
         self.node.give_up_space()
         self.groups.stop()
-        self.partitions.stop()
+        for router in self._routers:
+            router.close(lambda: UnavailableError("the server has stopped"), WRITES_END_S)
         for callers in self.callers:
             callers.stop()
         self.monitoring.stop()

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.config.endpoints import addresses_of, parse_endpoint
 from marble.errors import ForbiddenError, MarbleError, UnauthenticatedError, UsageError
 from marble.transport.link.probes import answers_tls, takes_connections
@@ -24,7 +24,7 @@ BUSY_ANSWER_S: Final = 10.0
 """The same if none has said it, for those whose ports are open."""
 
 
-def running_members(client: RemoteBackend, endpoints: Mapping[int, str], asking: int) -> Mapping[str, Any] | None:
+def running_members(client: ClusterClient, endpoints: Mapping[int, str], asking: int) -> Mapping[str, Any] | None:
     """The members according to another node: one whose cluster lacks `asking`, if there is one. If none answers, a refusal is raised."""
     refusals: list[MarbleError] = []
     unclear: dict[int, str] = {}

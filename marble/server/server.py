@@ -34,14 +34,13 @@ from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.node.checkpointing import place_as_it_is, place_whole
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.node.options import NodeOptions, options_of
 from marble.replica.futures import IndexFuture
+from marble.router.tasks import is_calling_back
 from marble.runtime.main_thread import ctrl_c_put_off
-from marble.runtime.settling import is_calling_back
 from marble.runtime.threads import set_aside
 from marble.server.running import STOP_GRACE_S, RunningServer
-from marble.server.server_tables import LeaderTables, ServerDatabase, ServerTables
 from marble.transport.arrow_flight import ArrowFlightTransport, create_arrow_flight_transport
 from marble.types import Change, ChangeKind, EntryKind, Members, Role, Transition
 from marble.web.health import Check
@@ -122,6 +121,13 @@ class _Phase(enum.Enum):
     STOPPED = "create_raft_server"
 
 
+class ServerDatabase(Database):
+    """One that all users of a server share."""
+
+    def close(self) -> None:
+        """It ends with the server."""
+
+
 class RaftServer:
     """A node that takes part in a cluster. A context manager: leaving it stops the server.
 
@@ -159,7 +165,7 @@ class RaftServer:
         self._config: RaftClusterConfig | None = None
         self._options: NodeOptions | None = None
         self._running: RunningServer | None = None
-        self._databases: dict[type[LeaderTables], ServerDatabase] = {}
+        self._databases: dict[bool, ServerDatabase] = {}
 
     # -- life --------------------------------------------------------------------------------------------------------
 
@@ -282,8 +288,6 @@ class RaftServer:
             started, self._phase = self._phase is _Phase.STARTED, _Phase.STOPPED
             if started and self._running is not None:
                 self._running.stop(timeout_s)
-                for database in [*self._databases.values()]:
-                    database.end_threads()
 
     def __enter__(self) -> RaftServer:
         return self
@@ -385,21 +389,21 @@ class RaftServer:
 
         Tables of this node alone (``create_table(..., replicated=False)``) need no leader.
         """
-        return self._database_of(ServerTables)
+        return self._database_of(forwards=True)
 
     @property
     def leader_database(self) -> Database:
         """As `database`, but tables without partitions are changed only while this node leads: else NotLeaderError, and nothing is done."""
-        return self._database_of(LeaderTables)
+        return self._database_of(forwards=False)
 
-    def _database_of(self, tables: type[LeaderTables]) -> Database:
-        running, known = self._started("database"), self._databases.get(tables)
-        return known or self._databases.setdefault(tables, ServerDatabase(tables(running, self._machine)))
+    def _database_of(self, *, forwards: bool) -> Database:
+        running, known = self._started("database"), self._databases.get(forwards)
+        return known or self._databases.setdefault(forwards, ServerDatabase(running.open_router(forwards=forwards)))
 
     @property
-    def backend(self) -> LocalBackend:
-        """What carries out the calls on `leader_database`."""
-        return LeaderTables(self._started("database"), self._machine)
+    def backend(self) -> LocalReplica:
+        """Group 0 at this node."""
+        return self._started("database").catalog
 
     # -- operating it ------------------------------------------------------------------------------------------------
 

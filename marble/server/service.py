@@ -51,7 +51,7 @@ from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo, check_table_name
 from marble.node.held_reads import read_settled
 from marble.node.latency import CallMetrics
-from marble.node.local import ANSWER_MARGIN_S, LocalBackend, scan_view
+from marble.node.local_replica import ANSWER_MARGIN_S, LocalReplica, scan_view
 from marble.node.node import GROUP
 from marble.server.actions import ACTIONS, Actions
 from marble.server.caller_partitions import CallerPartitions
@@ -172,7 +172,7 @@ class TablesService:
 
     def __init__(
         self,
-        backend: LocalBackend,
+        backend: LocalReplica,
         watch: Monitoring,
         credentials: Callable[[], Credentials],
         clients: GroupClients,
@@ -305,7 +305,7 @@ class TablesService:
 
     @_answering
     def do_get(
-        self, context: Any, ticket: flight.Ticket, dropped: LocalBackend | None = None
+        self, context: Any, ticket: flight.Ticket, dropped: LocalReplica | None = None
     ) -> flight.GeneratorStream:
         """Stream the rows of a table in key order, or the changes of tables; of a partition that was `dropped` only these."""
         if dropped is None and is_sql(ticket.ticket):

@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from marble.client.client import ClientOptions, RemotePartition
+from marble.client.client import ClientOptions, ClusterClient
 from marble.config import HttpConfig, RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.config.endpoints import addresses_of
 from marble.config.values import check_written_out
-from marble.database import Consistency, Database
-from marble.errors import UnavailableError, UsageError
-from marble.model.alteration import Alteration
-from marble.model.schema import TableInfo
+from marble.database import Database
+from marble.errors import UsageError
+from marble.node.host import NodeHost
+from marble.node.node import GROUP
+from marble.router.router import Router
 from marble.runtime.deadlines import check_timeout
 from marble.runtime.memory_shares import ENTRIES_MIN, MEMORY_BYTES_MIN, default_bytes
 from marble.runtime.metrics import Metrics
-from marble.server.node_client import NodeClient, Replicas
-from marble.server.partition_clients import END_S, PartitionClients
 from marble.server.server import RaftServer, create_raft_server
 from marble.server.worker_node import WorkerNode, check_own, nodes_here
 from marble.transport.security.credentials import TokenFile
@@ -31,110 +29,6 @@ from marble.transport.security.reloading import WatchedSecurity
 
 STOP_S: Final = 10.0
 """How long closing may take."""
-
-
-class WorkerTables(NodeClient):
-    """The tables of a cluster for a worker that runs a node of it, or waits for one.
-
-    Parameters
-    ----------
-    config
-        The cluster.
-    options
-        Deadlines of the client.
-    credentials
-        What this process brings to the nodes.
-    """
-
-    def __init__(
-        self, config: RaftClusterConfig, options: ClientOptions, credentials: Callable[[], Credentials]
-    ) -> None:
-        self._config = config
-        places = [address for place in config.endpoints.values() for address in addresses_of(place)]
-        super().__init__(Replicas(), places, options, credentials)
-        self._partitions = PartitionClients(self._near, self._nodes_heard_of, credentials, options)
-        self._gather_bytes_max = config.max_entry_size // 2  # No other node may ever be asked.
-        self.ending: Callable[[float], object] = lambda timeout_s: None
-        """Ends what else there is for this database, within so many seconds."""
-
-    def attach(self, server: RaftServer | None) -> None:
-        """The node of this process runs, or does no longer."""
-        self._nodes_heard_of()
-        self._near.take(None if server is None else server.backend)
-
-    def _nodes_heard_of(self) -> list[str]:
-        """Where nodes are, also by what the own one knows: the configuration may name no other, and it may be removed."""
-        if (own := self._near.backend) is not None:
-            self.hear_of(own.node.endpoints.values())
-        return self._tracker.candidates()
-
-    def _replicas(self, consistency: str) -> None:
-        """Any: all that the configuration names may be gone."""
-
-    def _look_around(self) -> None:
-        self._nodes_heard_of()
-        super()._look_around()
-
-    def alter_table(self, table: TableInfo, change: Alteration) -> TableInfo:
-        self.settle()
-        return super().alter_table(table, change)
-
-    def drop_table(self, table: TableInfo) -> int:
-        self.settle()
-        index = super().drop_table(table)
-        self.forget(table)
-        return index
-
-    def is_prompt(self, table: TableInfo, consistency: Consistency) -> bool:
-        """See `marble.database.backend.PromptBackend`."""
-        here = self._here()
-        return here is not None and here.machine.catalog.has(table.id) and here.is_prompt(table, consistency)
-
-    def partition(self, table: TableInfo, number: int) -> RemotePartition:
-        return self._partitions.get(table.group(number))
-
-    def together(self, table: TableInfo) -> AbstractContextManager[None]:
-        return self._partitions.together(table)
-
-    def prefer(self, table: TableInfo, numbers: Sequence[int]) -> None:
-        """See `marble.database.backend.LeadingBackend`."""
-        node = self._near.backend
-        if node is None:
-            raise UnavailableError(
-                "other workers run all nodes of this machine that were not removed, so that this one cannot lead partitions"
-            )
-        try:
-            node.prefer(table, numbers)
-        except UsageError as error:
-            if node.node.options.node_id in node.node.members().voters:
-                raise
-            # That passes, or the worker gets another node.
-            raise UnavailableError(str(error)) from error
-
-    def find_here(self, name: str) -> TableInfo | None:
-        """See `marble.database.backend.LeadingBackend`."""
-        node = self._near.backend
-        return None if node is None else node.find_here(name)
-
-    def leads(self, table: TableInfo, number: int) -> bool:
-        """See `marble.database.backend.LeadingBackend`."""
-        node = self._near.backend
-        return node is not None and node.leads(table, number)
-
-    def checkpoint(self, path: str | os.PathLike[str]) -> int:
-        here = self._near.backend
-        return super().checkpoint(path) if here is None else here.checkpoint(path)
-
-    def close(self) -> None:
-        if self._forked:
-            return
-        with contextlib.ExitStack() as stack:
-            stack.callback(self.ending, STOP_S)
-            stack.callback(super().close)
-            stack.callback(self._partitions.stop)
-            stack.callback(self._stop_writes, END_S)
-            with contextlib.suppress(UnavailableError):  # Whoever wrote hears of it.
-                self._settle_all()
 
 
 def serve(
@@ -223,19 +117,40 @@ def serve(
         server._timeout_s = options.timeout_s
         return server
 
-    tables = WorkerTables(config, options, lambda: replace(watched.relay_credentials(), token=token))
+    host = NodeHost(None, config.max_entry_size, is_guest=True)
+    cluster = _client(config, options, host, lambda: replace(watched.relay_credentials(), token=token))
+    database = Database(Router(host, cluster, options.timeout_s), config.cluster_id)
     try:
         own = here if node is None else [node]
-        worker = WorkerNode(config, own, Path(data_dir), make, tables, tables.attach, first=first)
-
-        def end(timeout_s: float) -> None:
-            watched.stop()
-            worker.stop(timeout_s)
-
-        tables.ending = end
+        worker = WorkerNode(config, own, Path(data_dir), make, cluster, partial(_attach, host, cluster), first=first)
+        database._at_close.append(partial(_stop, os.getpid(), watched, worker))
         watched.start(lambda before, after: None)
         worker.start()
     except BaseException:
-        tables.close()
+        database.close()
         raise
-    return Database(tables, config.cluster_id)
+    return database
+
+
+def _client(
+    config: RaftClusterConfig, options: ClientOptions, host: NodeHost, credentials: Callable[[], Credentials]
+) -> ClusterClient:
+    places = [address for place in config.endpoints.values() for address in addresses_of(place)]
+    return ClusterClient(places, options, credentials, partial(_members, host))
+
+
+def _members(host: NodeHost) -> Iterable[str]:
+    """The nodes that the own one knows: the configuration may name no other, and it may be removed."""
+    return () if host.catalog is None else host.catalog.node.endpoints.values()
+
+
+def _attach(host: NodeHost, cluster: ClusterClient, server: RaftServer | None) -> None:
+    """The node of this process runs, or does no longer."""
+    cluster.hear_of(_members(host))
+    host.take(None if server is None else server.backend.replica_of(GROUP))
+
+
+def _stop(process: int, watched: WatchedSecurity, worker: WorkerNode) -> None:
+    if os.getpid() == process:
+        watched.stop()
+        worker.stop(STOP_S)

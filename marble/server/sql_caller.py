@@ -13,44 +13,68 @@ from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, cast
+from typing import Any, Self
 
 import pyarrow as pa
 
-from marble.client.client import ACTIONS_OF
-from marble.database.backend import Backend, Consistency
-from marble.database.partitions import Partitions
+from marble._core.router import Pending
 from marble.database.sql_columns import Read
-from marble.database.window import outcome
+from marble.database.window import nothing_done
 from marble.errors import REFUSALS, ConditionError, MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
+from marble.router.route import Route
+from marble.router.router import Router
 from marble.server.caller_partitions import CallerPartitions
 from marble.server.gathered_rows import GatheredRows
 from marble.transport.port.authentication import authority, demand, may
 from marble.transport.security.tokens import Access
+from marble.transport.wire.tables import ACTIONS_OF
 from marble.types import EntryKind
 
 Act = Callable[[Any, str, bytes], bytes]
 """Does an action of `marble.server.actions.ACTIONS` for a caller, at the leader if need be."""
 
 
+class _CallerRoute:
+    """The part of a `Route` that SQL uses. Its reads see what `caller` has gathered."""
+
+    def __init__(self, caller: Caller, route: Route) -> None:
+        self.table, self.plain, self.divide, self.is_prompt = route.table, route.plain, route.divide, route.is_prompt
+        self._caller = caller
+        self._route = route
+
+    def change_rows(self, kind: EntryKind, rows: pa.RecordBatch) -> Pending:
+        return self._caller.change([TableChange(kind, self.table, rows)])
+
+    def scan(self, request: ScanRequest) -> Batches:
+        return self._caller.scan_with(lambda _, asked: self._route.scan(asked), self.table, request)
+
+    def get_many_indexed(
+        self, keys: pa.RecordBatch, consistency: str, at_index: int | None
+    ) -> tuple[pa.RecordBatch, int]:
+        found, index = self._route.get_many_indexed(keys, consistency, at_index)
+        own = self._caller.gathered(self.table)
+        return (found if own is None else own.look_up(keys, found)), index
+
+
 class Caller:
-    """The tables as one caller may use them: a `marble.database.Backend` for the length of one call, within a ``with`` of it.
+    """The tables as one caller may use them: it stands in for a `Router` during one call, within a ``with`` of it.
 
     Changes are gathered until `flush`, which makes all of them at one index, if their conditions hold there. Changes of partitions that
     have conditions are made at once, since each partition decides about them by itself.
     """
 
-    def __init__(self, context: Any, backend: LocalBackend, act: Act, partitions: CallerPartitions) -> None:
+    def __init__(self, context: Any, backend: LocalReplica, act: Act, partitions: CallerPartitions) -> None:
         self._context = context
         self._backend = backend
         self._act = act
         self._open = partitions
-        self._partitions: Partitions | None = None
+        self._router: Router
+        self.timeout_s = None
         self._stack = contextlib.ExitStack()
         self._rows_done = 0
         self._index: int | None = None
@@ -63,10 +87,9 @@ class Caller:
         self._tables = [info for info in backend.tables() if not info.local and may(context, Access.READ, info.name)]
 
     def __enter__(self) -> Self:
-        if any(info.partitioning is not None for info in self._tables):
-            # With his own token; who came with a certificate has none, and is judged here alone.
-            brought = next((value.decode() for _, value in authority(self._context)), None)
-            self._partitions = self._stack.enter_context(self._open.of(brought))
+        # With its own token. A caller that came with a certificate has none, and is authorized here alone.
+        brought = next((value.decode() for _, value in authority(self._context)), None)
+        self._router = self._stack.enter_context(self._open.of(brought))
         return self
 
     def __exit__(
@@ -76,10 +99,6 @@ class Caller:
         if self.has_changed and isinstance(error, (*REFUSALS, UsageError, ConditionError)):
             told = UsageError if isinstance(error, UsageError) else OutcomeUnknownError
             raise told(f"the call has changed some of its rows, and could not go on: {error}") from error
-
-    def _of(self, tables: Sequence[TableInfo]) -> Any:
-        """Who has the rows of these."""
-        return self._backend if all(table.partitioning is None for table in tables) else self._partitions
 
     @property
     def entry_bytes_max(self) -> int:
@@ -92,53 +111,48 @@ class Caller:
         """One of `tables` as it is now."""
         return self._backend.find(name)
 
-    def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
-        return self._scan(self._of([table]).scan, table, request)
+    def route(self, table: TableInfo) -> _CallerRoute:
+        return _CallerRoute(self, self._router.route(table))
 
     def hold(self, tables: Sequence[TableInfo], query: contextlib.ExitStack) -> Read:
-        return partial(self._scan, self._of(tables).hold(tables, query))
+        return partial(self.scan_with, self._router.hold(tables, query))
 
-    def _scan(self, read: Read, table: TableInfo, request: ScanRequest) -> Batches:
-        own = self._own(table)
+    def scan_with(self, read: Read, table: TableInfo, request: ScanRequest) -> Batches:
+        own = self.gathered(table)
         return read(table, request) if own is None else own.scan(read, request)
 
-    def _own(self, table: TableInfo) -> GatheredRows | None:
+    def gathered(self, table: TableInfo) -> GatheredRows | None:
         """What is gathered for `table`, if its rows will be just so."""
         rows = self._rows
         return rows if rows is not None and rows.table.id == table.id and not table.options.merge else None
 
-    def divide(self, table: TableInfo, rows: pa.RecordBatch) -> Sequence[pa.RecordBatch]:
-        return [rows] if table.partitioning is None else self._divided().divide(table, rows)
+    def drain(self) -> None:
+        """Its changes are gathered or done."""
 
-    def _divided(self) -> Partitions:
-        assert self._partitions is not None
-        return self._partitions
+    def run(self, change: Pending) -> int:
+        index: int = change.result()
+        return index
 
-    def is_prompt(self, table: TableInfo, consistency: Consistency) -> bool:
-        return table.partitioning is None and self._backend.is_prompt(table, consistency)
+    def submit(self, change: Pending) -> Future[int]:
+        return nothing_done(change.result())
 
-    def write(self, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
-        return self.change([TableChange(EntryKind.WRITE, table, batch)])
+    def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Pending:
+        """It is done when this returns."""
+        done = Pending()
+        try:
+            done.finish(self._take(changes, conditions))
+        except MarbleError as error:
+            done.finish(None, error)
+        return done
 
-    def delete(self, table: TableInfo, keys: pa.RecordBatch) -> Future[int]:
-        return self.change([TableChange(EntryKind.DELETE, table, keys)])
-
-    def get_many_indexed(
-        self, table: TableInfo, keys: pa.RecordBatch, consistency: Consistency, at_index: int | None
-    ) -> tuple[pa.RecordBatch, int]:
-        found, index = cast(Backend, self._of([table])).get_many_indexed(table, keys, consistency, at_index)
-        own = self._own(table)
-        return (found if own is None else own.look_up(keys, found)), index
-
-    def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Future[int]:
+    def _take(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> int:
         self._check_wanted()
         if conditions and changes[0].table.partitioning is not None:
             demand(self._context, Access.WRITE, changes[0].table.name)
-            done = self._divided().change(changes, conditions)
-            if done.exception() is None:
-                self._index = max(self._index or 0, done.result())
-                self._rows_done += sum(change.batch.num_rows for change in changes if change.batch)
-            return done
+            index = self._router.run(self._router.change(changes, conditions))
+            self._index = max(self._index or 0, index)
+            self._rows_done += sum(change.batch.num_rows for change in changes if change.batch)
+            return index
         if self._apart:
             return self._change_now(changes, conditions)
         for condition in conditions:
@@ -151,32 +165,23 @@ class Caller:
             else:
                 assert (self._rows.kind, self._rows.table.id) == (change.kind, change.table.id)
                 self._rows.add(change.batch)
-        later: Future[int] = Future()
-        later.set_result(0)
-        return later
+        return 0
 
     def _check_wanted(self) -> None:
         if self._context.is_cancelled():
             raise UnavailableError("the statement was cancelled")
 
     def apart(self) -> None:
-        """See `marble.database.backend.GatheringBackend`."""
+        """Make what is gathered, and from now on each change by itself: there are more than fit into one entry."""
         if not self._apart:
             self._rows_done = self.rows_written
             self.flush()
             self._apart = True
 
-    def _change_now(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> Future[int]:
-        done: Future[int] = Future()
-        try:
-            index = self._transact(changes, conditions)
-        except MarbleError as error:
-            done.set_exception(error)
-        else:
-            self._index = index
-            self._rows_done += sum(change.batch.num_rows for change in changes if change.batch)
-            done.set_result(index)
-        return done
+    def _change_now(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> int:
+        self._index = index = self._transact(changes, conditions)
+        self._rows_done += sum(change.batch.num_rows for change in changes if change.batch)
+        return index
 
     @property
     def has_changed(self) -> bool:
@@ -193,7 +198,7 @@ class Caller:
 
     def _require(self, condition: TableCondition) -> None:
         """Gather conditions of one kind. Rows unchanged since the first of them was read: that asks for no less."""
-        own = self._own(condition.table)
+        own = self.gathered(condition.table)
         # What the call has changed itself was not read from the table, and has the condition of that change.
         keys = condition.batch if own is None else own.untouched(condition.batch)
         if keys.num_rows == 0:
@@ -238,11 +243,11 @@ class Caller:
     def _flush_partitions(self, changes: Sequence[TableChange]) -> int:
         demand(self._context, Access.WRITE, changes[0].table.name)
         for change in changes:
-            if change.kind is EntryKind.WRITE:
-                done = self._divided().write(change.table, change.batch)
-            elif change.kind is EntryKind.DELETE:
-                done = self._divided().delete(change.table, change.batch)
-            else:
-                done = self._divided().change([change])
-            self._index = max(self._index or 0, outcome(done))
+            router = self._router
+            made = (
+                router.change([change])
+                if change.batch is None
+                else router.route(change.table).change_rows(change.kind, change.batch)
+            )
+            self._index = max(self._index or 0, router.run(made))
         return self._index or 0

@@ -21,7 +21,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.config import RaftClusterConfig
 from marble.config.endpoints import addresses_of, parse_endpoint
 from marble.errors import (
@@ -86,7 +86,7 @@ class WorkerNode:
         here: Sequence[int],
         directory: Path,
         make: Callable[[int, Path, str | None], RaftServer],
-        client: RemoteBackend,
+        client: ClusterClient,
         attach: Callable[[RaftServer | None], None],
         *,
         first: int | None = None,

@@ -21,7 +21,7 @@ from marble.database.rows import check_valid, conform_keys, conform_rows
 from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.schema import TableInfo
 from marble.node.engine import NodeStoppedError
-from marble.node.local import ANSWER_MARGIN_S, LocalBackend
+from marble.node.local_replica import ANSWER_MARGIN_S, LocalReplica
 from marble.replica.futures import Committed, OfferStream, then
 from marble.server.actions import may_forward
 from marble.transport.port.authentication import authority
@@ -48,7 +48,7 @@ class WriteStreams:
 
     def __init__(
         self,
-        backend: LocalBackend,
+        backend: LocalReplica,
         relays: Relays,
         not_leader: Callable[[], NotLeaderError],
     ) -> None:

@@ -31,8 +31,8 @@ from marble.replica.groups import Groups, Write
 from marble.replica.jobs import CompactJob, FileJob, MachineJob, RebuildJob, RestoreJob, WriteJob
 from marble.replica.log_length import LogLength
 from marble.replica.memtable_memory import MemtableMemory
+from marble.runtime.engine_thread import EngineFuture
 from marble.runtime.metrics import Metrics
-from marble.runtime.settling import EngineFuture
 from marble.testing import invariants
 from marble.testing.context import SimulationContext
 from marble.testing.disk import SimulatedFiles

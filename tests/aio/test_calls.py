@@ -24,7 +24,7 @@ import marble.aio
 from marble.aio import answers, calls, window
 from marble.aio.calls import Calls
 from marble.aio.table import AT_ONCE_KEYS_MAX
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.database import Consistency
 from marble.errors import ConditionError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.runtime.deadlines import left_s
@@ -316,7 +316,7 @@ def test_look_ups_that_share_a_thread_wait_for_no_other_partition_and_hear_why_t
             table = await db.create_table("half_away", SCHEMA, ["id"], partitions=2)
             keys = sorted(range(100), key=table.partition_of, reverse=True)
             with (
-                mock.patch.object(RemoteBackend, "ask_each", return_value=[]),
+                mock.patch.object(ClusterClient, "ask_each", return_value=[]),
                 mock.patch.object(marble.Table, "get_many", away),
             ):
                 tasks = [asyncio.create_task(table.get(key)) for key in keys]

@@ -18,8 +18,8 @@ from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 import marble
 import marble.aio
 from marble.client.changes import RemoteSource
-from marble.client.client import RemoteBackend
-from marble.database.subscription import Subscription
+from marble.client.client import ClusterClient
+from marble.router.subscription import Subscription
 from marble.errors import UnavailableError
 from marble.model.changes import OPERATION
 from marble.transport.stream import openings
@@ -147,9 +147,9 @@ def test_writes_into_many_wait_for_a_leader_with_few_threads(
 ) -> None:
     monkeypatch.setattr(openings, "OPENING_MAX", 2)
     leads, seeking, others = threading.Event(), set(), {*threading.enumerate()}
-    locate = RemoteBackend._locate
+    locate = ClusterClient._locate
 
-    def seek(backend: RemoteBackend, deadline: float, failed: bool) -> Any:
+    def seek(backend: ClusterClient, deadline: float, failed: bool) -> Any:
         if threading.current_thread().name.startswith("marble-put") and not leads.is_set():
             seeking.add(threading.current_thread())
             # Without a leader those in front have later writes to wait for.
@@ -159,7 +159,7 @@ def test_writes_into_many_wait_for_a_leader_with_few_threads(
                 raise UnavailableError("no node took the write")
         return locate(backend, deadline, failed)
 
-    monkeypatch.setattr(RemoteBackend, "_locate", seek)
+    monkeypatch.setattr(ClusterClient, "_locate", seek)
     with marble.connect(url_of(cluster)) as db:
         for number in range(10):
             db.create_table(f"t{number}", SCHEMA, ["id"])

@@ -181,7 +181,7 @@ def test_a_first_attempt_that_is_late_is_repeated_and_takes_effect_once(
 ) -> None:
     monkeypatch.setattr(client, "FIRST_ATTEMPT_S", 0.01)
     repeated = []
-    order = client.RemoteBackend._insist
+    order = client.ClusterClient._insist
 
     def noted(*args: Any, **kwargs: Any) -> tuple[int, int]:
         repeated.append(kwargs.get("tried"))
@@ -191,7 +191,7 @@ def test_a_first_attempt_that_is_late_is_repeated_and_takes_effect_once(
         async with counting(
             marble.aio.connect(f"grpc://{relay.endpoint}", timeout_s=WAIT_S), name, partitions
         ) as counters:
-            monkeypatch.setattr(client.RemoteBackend, "_insist", noted)
+            monkeypatch.setattr(client.ClusterClient, "_insist", noted)
             await asyncio.gather(*await counters.begun(TASKS, lambda: relay.set(back=Line(delay_s=0.05))))
             assert any(tried is not None and tried.unresolved for tried in repeated)
             assert await counters.counts() == [2] * TASKS

@@ -19,7 +19,7 @@ from marble.config.members import encode_members
 from marble.database import Database, Table
 from marble.errors import CorruptionError, UnavailableError, UsageError
 from marble.logstore.log import Log
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.replica.identity import IDENTITY_FILE
 from marble.runtime.env import SystemFiles
 from marble.types import RESTORE_GAP, EntryKind, HardState, Members
@@ -105,7 +105,7 @@ def test_many_checkpoints_at_once_are_all_made_and_none_that_is_kept_goes(tmp_pa
     with marble.open(tmp_path / "data") as database:
         fill(database.create_table("t", SCHEMA, ["k"]), 0, 20)
         backend = database._backend
-        assert isinstance(backend, LocalBackend)
+        assert isinstance(backend, LocalReplica)
         checkpoints: Checkpoints = backend.node.checkpoints
         kept = [checkpoints.make()[0] for _ in range(KEPT_MAX)]
         places = [tmp_path / f"copy {number}" for number in range(4 * KEPT_MAX)]
@@ -119,7 +119,7 @@ def test_checkpoints_that_nobody_drops_go(tmp_path: Path) -> None:
     with marble.open(tmp_path / "data") as database:
         fill(database.create_table("t", SCHEMA, ["k"]), 0, 20)
         backend = database._backend
-        assert isinstance(backend, LocalBackend)
+        assert isinstance(backend, LocalReplica)
         checkpoints: Checkpoints = backend.node.checkpoints
         names = [checkpoints.make()[0] for _ in range(KEPT_MAX + 1)]
         assert checkpoints.read(names[-1], IDENTITY_FILE, 0, 3) == b'{"f'

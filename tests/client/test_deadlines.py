@@ -17,7 +17,7 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, rows
 
 import marble
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.client.endpoints import EndpointTracker
 from marble.client.small_reads import SmallReads
 from marble.client.watchdog import StreamWatchdog
@@ -163,8 +163,8 @@ def test_closing_ends_a_scan_that_gets_no_more_rows(url: str, monkeypatch: pytes
 @pytest.mark.parametrize("call", ["get", "delete"])
 def test_the_second_step_has_what_the_first_has_left(url: str, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
     first, second = {
-        "get": ((RemoteBackend, "get_row"), (SmallReads, "get_many")),
-        "delete": ((RemoteBackend, "_settle"), (WriteStream, "_start")),
+        "get": ((ClusterClient, "get_row"), (SmallReads, "get_many")),
+        "delete": ((ClusterClient, "_settle"), (WriteStream, "_start")),
     }[call]
     ends: list[float] = []
     go_on = getattr(*second)

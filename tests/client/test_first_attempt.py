@@ -9,7 +9,7 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.errors import MarbleError, NotLeaderError, OutcomeUnknownError, SessionExpiredError, UnavailableError
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind
@@ -23,13 +23,13 @@ def stream() -> mock.Mock:
 
 
 @pytest.fixture
-def backend(stream: mock.Mock) -> Iterator[RemoteBackend]:
+def backend(stream: mock.Mock) -> Iterator[ClusterClient]:
     """It has a leader, a session and `stream`, and no connection."""
 
     def locate(*_: object) -> None:
         made._tracker.leader = "leader.invalid:1"
 
-    made = RemoteBackend(["leader.invalid:1"], ClientOptions())
+    made = ClusterClient(["leader.invalid:1"], ClientOptions())
     locate()
     with (
         mock.patch.object(made._call_streams, "at", return_value=stream),
@@ -41,7 +41,7 @@ def backend(stream: mock.Mock) -> Iterator[RemoteBackend]:
 
 @pytest.mark.parametrize("error", [OutcomeUnknownError, NotLeaderError, UnavailableError])
 def test_it_is_repeated_under_its_stamp_and_as_a_repeat(
-    backend: RemoteBackend, stream: mock.Mock, error: type[MarbleError]
+    backend: ClusterClient, stream: mock.Mock, error: type[MarbleError]
 ) -> None:
     stream.change.side_effect = [error("why"), (40, 1)]
     assert backend._order(EntryKind.CONDITIONAL, BODY, time.monotonic() + 60) == (40, 1)
@@ -57,7 +57,7 @@ def test_it_is_repeated_under_its_stamp_and_as_a_repeat(
     ],
 )
 def test_without_time_for_another_its_own_outcome_is_told(
-    backend: RemoteBackend, stream: mock.Mock, error: type[MarbleError], told: type[MarbleError]
+    backend: ClusterClient, stream: mock.Mock, error: type[MarbleError], told: type[MarbleError]
 ) -> None:
     stream.change.side_effect = [error("why")]
     with pytest.raises(told, match=r"why$"):

@@ -20,7 +20,7 @@ from marble.errors import UsageError
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.node.node import Node
 from marble.node.options import NodeOptions
 from marble.runtime.env import SystemFiles
@@ -59,7 +59,7 @@ class Counted:
         machine = TableMachine(files=files, policy=StorePolicy(inline_table_bytes_max=-1))
         self.node = Node(NodeOptions("data", 1, {1: "here"}), SystemFiles(directory), machine)
         self.node.start()
-        self.table = marble.Database(LocalBackend(self.node, machine)).create_table("orders", SCHEMA, key=["id"])
+        self.table = marble.Database(LocalReplica(self.node, machine)).create_table("orders", SCHEMA, key=["id"])
         self.rows = pa.table(
             [range(ROWS), [f"city{number % 7}" for number in range(ROWS)], [number / 4 for number in range(ROWS)]],
             schema=SCHEMA,

@@ -7,7 +7,7 @@ import threading
 import pyarrow as pa
 import pytest
 
-from marble.database.key_routing import KeyRouting
+from marble.router.key_routing import KeyRouting
 from marble.model.key_ranges import KeyRanges
 from marble.model.partitioning import Partitioning
 from marble.model.schema import TableInfo

@@ -17,7 +17,7 @@ import marble
 import marble.database.sql_changes as sql_changes
 from marble.commands.cli import main
 from marble.database import sql_attempts
-from marble.database.backend import Backend
+from marble.database.read_arguments import Backend
 
 ORDERS = pa.schema(
     [

@@ -18,7 +18,7 @@ import marble
 from marble.database import sql_inserts
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 
 STOCK = pa.schema([("item", pa.string()), ("n", pa.int64()), ("place", pa.string())])
 
@@ -106,14 +106,14 @@ def test_an_insert_that_ends_between_its_entries_is_not_called_undone(
     db: marble.Database, monkeypatch: pytest.MonkeyPatch, count: int, error: type[Exception]
 ) -> None:
     """Who repeated it would merge rows twice."""
-    write = LocalBackend.write
+    write = LocalReplica.write
 
-    def all_but_the_last(self: LocalBackend, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
+    def all_but_the_last(self: LocalReplica, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
         if batch["n"][-1].as_py() == count - 1:
             raise marble.UnavailableError("no leader")
         return write(self, table, batch)
 
-    monkeypatch.setattr(LocalBackend, "write", all_but_the_last)
+    monkeypatch.setattr(LocalReplica, "write", all_but_the_last)
     with pytest.raises(error, match="no leader"):
         db.sql("insert or replace into stock select range::text, range, null from range(?)", [count])
     assert (len(rows(db)) > 2) == (error is marble.OutcomeUnknownError)

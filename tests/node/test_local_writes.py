@@ -22,7 +22,7 @@ from marble.database import Consistency, Database, Table
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.node import engine
 from marble.node.inbox import Inbox
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.runtime.lazy_future import LazyFuture
 from marble.runtime.settling import is_completing
 from marble.runtime.workers import Worker
@@ -41,8 +41,8 @@ def db(tmp_path: Path) -> Iterator[Database]:
         yield database
 
 
-def backend(db: Database) -> LocalBackend:
-    assert isinstance(db._backend, LocalBackend)
+def backend(db: Database) -> LocalReplica:
+    assert isinstance(db._backend, LocalReplica)
     return db._backend
 
 

@@ -16,7 +16,7 @@ from marble.database import Database
 from marble.errors import InvariantError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.node.node import Node
 from marble.node.options import NodeOptions
 from marble.raft.messages import Message, MessageKind
@@ -468,7 +468,7 @@ def test_callers_do_not_wait_for_ever_on_an_engine_that_hangs(tmp_path: Path) ->
     node = make(tmp_path, Silence(), read_timeout_s=0.2)
     release: Future[None] = Future()
     try:
-        backend = LocalBackend(node, node.machine)
+        backend = LocalReplica(node, node.machine)
         node.call(lambda raft: release.result(DEADLINE_S))
         for call in (node.status, node.campaign, backend.tables):
             with pytest.raises(UnavailableError, match="does not answer"):
@@ -494,7 +494,7 @@ def test_a_node_alone_answers_reads_without_its_engine(tmp_path: Path) -> None:
     node = make(tmp_path, read_timeout_s=0.2)
     release: Future[None] = Future()
     try:
-        table = Database(LocalBackend(node, node.machine)).create_table("t", pa.schema([("k", pa.int8())]), ["k"])
+        table = Database(LocalReplica(node, node.machine)).create_table("t", pa.schema([("k", pa.int8())]), ["k"])
         table.write(pa.record_batch({"k": pa.array([1], pa.int8())}))
         node.call(lambda raft: release.result(DEADLINE_S))
         assert table.get(1) == {"k": 1}

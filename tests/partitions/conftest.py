@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from server.conftest import make_cluster
 
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.database.partitions import Partitions
 
 __all__ = ["called", "make_cluster"]
@@ -17,13 +17,13 @@ __all__ = ["called", "make_cluster"]
 def called(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Which nodes are called by clients, those of this process too."""
     called: list[str] = []
-    call = RemoteBackend._client
+    call = ClusterClient._client
 
-    def watch(backend: RemoteBackend, endpoint: str) -> Any:
+    def watch(backend: ClusterClient, endpoint: str) -> Any:
         called.append(endpoint)
         return call(backend, endpoint)
 
-    monkeypatch.setattr(RemoteBackend, "_client", watch)
+    monkeypatch.setattr(ClusterClient, "_client", watch)
     return called
 
 

@@ -17,7 +17,7 @@ from server.cluster import WAIT_S, Cluster, eventually
 import marble
 from marble.database import Table
 from marble.database import partitions as partitions_module
-from marble.database.joint_alteration import alter_all
+from marble.router.joint_alteration import alter_all
 from marble.errors import OutcomeUnknownError, UsageError
 from marble.model.alteration import Alteration
 from marble.model.changes import OPERATION

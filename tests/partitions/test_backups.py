@@ -16,7 +16,7 @@ import marble
 from marble.backup import cluster_backup
 from marble.backup.operations import backup, restore, verify_directory
 from marble.backup.repository import Repository
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.commands.cli import main
 from marble.config import RaftClusterConfig
 from marble.errors import UnavailableError, UsageError
@@ -359,7 +359,7 @@ def test_a_partition_that_no_node_gives(make_cluster: Make, tmp_path: Path, monk
         with pytest.raises(UsageError, match=r"of table 'orders' is on others.*marble backup grpc"):
             backup(cluster.directory / str(node), into)
     assert not list(tmp_path.glob("backup*"))
-    backend = RemoteBackend(tuple(cluster.config.endpoints.values()), ClientOptions())
+    backend = ClusterClient(tuple(cluster.config.endpoints.values()), ClientOptions())
     with contextlib.closing(backend), pytest.raises(UsageError, match="spread over partitions"):
         backend.ask_one(cluster.config.endpoints[cluster.leader()], "begin_backup", b"")
 

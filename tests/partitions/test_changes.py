@@ -23,7 +23,7 @@ import marble.aio
 from marble.commands.cli import main
 from marble.errors import UsageError
 from marble.node.changes import ChangeCursor
-from marble.node.local import LocalBackend, PartitionBackend
+from marble.node.local_replica import LocalReplica
 
 PARTITIONS = 4
 
@@ -55,14 +55,14 @@ def test_partitions_that_begin_after_another_has_failed_are_ended(
     first = table._backend.part(table.info, 0).backend
     closed: list[int] = []
 
-    def changes(backend: LocalBackend, _: object) -> object:
+    def changes(backend: LocalReplica, _: object) -> object:
         all_begin.wait(30)
         if backend is first:
             raise marble.UnavailableError("not now")
         assert failed.wait(30)
         return SimpleNamespace(close=lambda: closed.append(1))
 
-    monkeypatch.setattr(LocalBackend, "changes", changes)
+    monkeypatch.setattr(LocalReplica, "changes", changes)
     with pytest.raises(marble.UnavailableError, match="not now"):
         table.changes(beginning(table))
     failed.set()
@@ -290,7 +290,7 @@ def test_following_ends_with_the_drops_when_the_same_client_drops_the_table(
 def test_so_it_does_without_a_cluster(
     db: marble.Database, table: marble.Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(PartitionBackend, "drop_table", lambda *_: 0)  # The groups hear of it from their node alone.
+    monkeypatch.setattr(LocalReplica, "drop_table", lambda *_: 0)  # The groups hear of it from their node alone.
     with table.changes() as changes:
         db.drop_table("orders")
         assert [batch["_marble_operation"].to_pylist() for batch in changes] == [["drop"]] * PARTITIONS

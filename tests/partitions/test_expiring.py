@@ -15,7 +15,7 @@ import pytest
 from server.cluster import Cluster, eventually
 
 import marble
-from marble.database.positions import log_index
+from marble.router.positions import log_index
 from marble.errors import UnavailableError, UsageError
 from marble.node.quiet_partitions import MOVED_MAX, QuietPartitions
 

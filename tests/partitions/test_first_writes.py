@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pyarrow as pa
 
-from marble.database.backend import Backend
+from marble.database.read_arguments import Backend
 from marble.database.first_writes import THREADS_MAX, UNDER_WAY_MAX, FirstWrites, Send
 from marble.database.partitions import Partitions
 from marble.errors import UnavailableError

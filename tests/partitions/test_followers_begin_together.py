@@ -16,7 +16,7 @@ import marble
 from marble._core.threads import acquired
 from marble.database import beginnings
 from marble.database.partitions import Partitions
-from marble.database.subscription import Subscription
+from marble.router.subscription import Subscription
 from marble.errors import UnavailableError, UsageError
 from marble.model.changes import NOT_KEPT, ChangesRequest
 from marble.runtime.deadlines import left_s

@@ -11,8 +11,8 @@ import pytest
 from server.cluster import SCHEMA, Cluster, rows
 
 import marble
-from marble.client.client import RemoteBackend
-from marble.database.held_states import HeldStates
+from marble.client.client import ClusterClient
+from marble.router.held_states import HeldStates
 from marble.errors import UnavailableError
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
@@ -29,16 +29,16 @@ def db(make_cluster: Callable[..., Cluster]) -> Iterator[marble.Database]:
 
 
 @pytest.fixture
-def held(monkeypatch: pytest.MonkeyPatch) -> list[RemoteBackend]:
+def held(monkeypatch: pytest.MonkeyPatch) -> list[ClusterClient]:
     """Whose state was held, each time."""
-    asked: list[RemoteBackend] = []
-    hold = RemoteBackend.hold
+    asked: list[ClusterClient] = []
+    hold = ClusterClient.hold
 
-    def noted(backend: RemoteBackend, tables: Sequence[Any], query: ExitStack) -> Any:
+    def noted(backend: ClusterClient, tables: Sequence[Any], query: ExitStack) -> Any:
         asked.append(backend)
         return hold(backend, tables, query)
 
-    monkeypatch.setattr(RemoteBackend, "hold", noted)
+    monkeypatch.setattr(ClusterClient, "hold", noted)
     return asked
 
 
@@ -54,7 +54,7 @@ def held(monkeypatch: pytest.MonkeyPatch) -> list[RemoteBackend]:
     ],
 )
 def test_only_what_is_read_twice_is_held(
-    db: marble.Database, held: list[RemoteBackend], text: str, partitions: int
+    db: marble.Database, held: list[ClusterClient], text: str, partitions: int
 ) -> None:
     assert db.sql(text).to_pylist() == [{"name": "x5"}]
     assert len(held) == len({*held}) == partitions
@@ -62,13 +62,13 @@ def test_only_what_is_read_twice_is_held(
 
 def test_partitions_are_held_side_by_side(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
     together = threading.Barrier(PARTITIONS)
-    hold = RemoteBackend.hold
+    hold = ClusterClient.hold
 
-    def met(backend: RemoteBackend, tables: Sequence[Any], query: ExitStack) -> Any:
+    def met(backend: ClusterClient, tables: Sequence[Any], query: ExitStack) -> Any:
         together.wait(30)
         return hold(backend, tables, query)
 
-    monkeypatch.setattr(RemoteBackend, "hold", met)
+    monkeypatch.setattr(ClusterClient, "hold", met)
     assert db.sql("select count(*) as n from events a join events b using (id)").to_pylist() == [{"n": 100}]
 
 

@@ -17,7 +17,7 @@ from server.cluster import Cluster
 import marble
 import marble.aio
 from marble.database import joint_changes
-from marble.database.backend import JointBackend
+from marble.database.read_arguments import JointBackend
 from marble.database.partitions import Partitions
 from marble.errors import ConditionError, UsageError
 from marble.model.joint_changes import Answer, JointStep, StepKind, Steps, carried_out

@@ -11,11 +11,11 @@ import pytest
 from server.cluster import PATIENT, SCHEMA, Cluster, eventually, rows
 
 import marble
-from marble.database.subscription import Subscription
+from marble.router.subscription import Subscription
 from marble.errors import UsageError
 from marble.model.changes import ChangesRequest
 from marble.node import partition_groups
-from marble.node.local import PartitionBackend
+from marble.node.local_replica import LocalReplica
 from marble.node.node import Node
 
 PARTITIONS = 3
@@ -111,15 +111,15 @@ def test_one_who_begins_while_the_last_changes_go_is_told_of_the_drop_and_not_to
         if found == "ended":
             write_and_drop(table, db, [node])
 
-        def begin_late(backend: PartitionBackend, request: ChangesRequest) -> Subscription:
-            monkeypatch.delattr(PartitionBackend, "changes")
+        def begin_late(backend: LocalReplica, request: ChangesRequest) -> Subscription:
+            monkeypatch.delattr(LocalReplica, "changes")
             if found == "running":
                 write_and_drop(table, db, [node])
             node._engine.partitions._dropped_ticks = 0
             eventually(lambda: node.dropped_machine(backend.group) is None, "the end of what was kept")
             return backend.changes(request)
 
-        monkeypatch.setattr(PartitionBackend, "changes", begin_late, raising=False)
+        monkeypatch.setattr(LocalReplica, "changes", begin_late, raising=False)
         with pytest.raises(UsageError, match="dropped"):
             table.changes(since=position)
 

@@ -131,7 +131,7 @@ def test_a_node_that_is_left_alone_gives_rows_only_to_who_asks_for_its_own(
         cluster.stop_node(other)
     assert shortly(table, KEYS, consistency="local") == found
     # It would look for other nodes for as long as a call may take.
-    monkeypatch.setattr(client.RemoteBackend, "_look_up", refuse)
+    monkeypatch.setattr(client.ClusterClient, "_look_up", refuse)
     with pytest.raises(UnavailableError):
         table.get_many(KEYS)
 

@@ -15,7 +15,7 @@ from server.cluster import PATIENT, Cluster, refused
 
 import marble
 from marble._core.raft import Proposal, build_entries, concat_entries
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.database.partitions import CALLS_MAX, MOMENT_AHEAD_US
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.lsm import payload
@@ -25,7 +25,7 @@ from marble.lsm.view import TableView
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 from marble.replica.cluster_clock import NodeClocks
 from marble.types import EntryKind
 
@@ -96,22 +96,22 @@ def test_only_so_many_moments_are_kept() -> None:
 
 
 def test_a_scan_of_one_partition_of_many_waits_for_that_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    status, view, times = LocalBackend.status, LocalBackend.view_moment, []
+    status, view, times = LocalReplica.status, LocalReplica.view_moment, []
 
-    def tell(self: LocalBackend) -> dict[str, Any]:
+    def tell(self: LocalReplica) -> dict[str, Any]:
         said = status(self)
         times.append(said["time_us"])
         return said
 
-    def view_moment(self: LocalBackend, table: int | str, time_us: int) -> TableView:
+    def view_moment(self: LocalReplica, table: int | str, time_us: int) -> TableView:
         times.append(time_us)
         return view(self, table, time_us)
 
     with marble.open(tmp_path / "db") as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=2 * CALLS_MAX, partition_by=marble.ranges)
         table.write(some_rows([1], 0))
-        monkeypatch.setattr(LocalBackend, "status", tell)
-        monkeypatch.setattr(LocalBackend, "view_moment", view_moment)
+        monkeypatch.setattr(LocalReplica, "status", tell)
+        monkeypatch.setattr(LocalReplica, "view_moment", view_moment)
         assert table.scan(at="now").to_table().num_rows == 1
     assert times[1] - times[0] == MOMENT_AHEAD_US
 
@@ -175,13 +175,13 @@ def test_who_writes_one_row_after_the_other_is_never_seen_out_of_order(db: marbl
 def test_many_partitions_cost_no_thread_each(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin, threads = RemoteBackend.scan, set()
+    begin, threads = ClusterClient.scan, set()
 
-    def scan(self: RemoteBackend, table: TableInfo, request: ScanRequest) -> Batches:
+    def scan(self: ClusterClient, table: TableInfo, request: ScanRequest) -> Batches:
         threads.add(threading.current_thread().name)
         return begin(self, table, request)
 
-    monkeypatch.setattr(RemoteBackend, "scan", scan)
+    monkeypatch.setattr(ClusterClient, "scan", scan)
     cluster = make_cluster(1, **PATIENT)
     with marble.connect("grpc://" + cluster.config.endpoints[1], timeout_s=WAIT_S) as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=2 * CALLS_MAX)

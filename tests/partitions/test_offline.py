@@ -17,7 +17,7 @@ import marble
 import marble.aio
 from marble.aio.calls import LONG_THREADS, THREADS
 from marble.aio.window import WRITES_MAX
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.commands.cli import main
 from marble.database import partitions
 from marble.errors import UnavailableError
@@ -69,7 +69,7 @@ def outage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Outage]:
 def test_nothing_is_held_for_it_to_decide_on(outage: Outage) -> None:
     """It would stay held until the partition is back, if the caller went or its decision might have been sent."""
     table = outage.used.table("half")
-    with mock.patch.object(RemoteBackend, "change_jointly", side_effect=AssertionError("a step was taken")):
+    with mock.patch.object(ClusterClient, "change_jointly", side_effect=AssertionError("a step was taken")):
         with pytest.raises(UnavailableError), within(1.0), outage.used.transaction() as t:
             t.delete(table, [outage.there[0], outage.gone])
 

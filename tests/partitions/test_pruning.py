@@ -14,7 +14,7 @@ from reference.key_filters import KEY, VALUES, A, B, C, all_keys, any_filter
 
 import marble
 from marble._core.rows import KeyCodec
-from marble.database.pruning import pruned_by_range
+from marble.router.pruning import pruned_by_range
 from marble.model.key_ranges import Part
 from marble.model.schema import TableInfo
 

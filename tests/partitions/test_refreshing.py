@@ -9,7 +9,7 @@ import pytest
 from server.cluster import SCHEMA, Cluster, rows
 
 import marble
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 
 
 def test_one_partition_asks_for_all_where_the_nodes_are(
@@ -21,7 +21,7 @@ def test_one_partition_asks_for_all_where_the_nodes_are(
         table = db.create_table("orders", SCHEMA, ["id"], partitions=8)
         table.write(rows(0, 100))
         backend = db._backend
-        assert isinstance(backend, RemoteBackend)
+        assert isinstance(backend, ClusterClient)
         partitions = [backend.partition(table.info, number) for number in range(8)]
         backend._refreshed = float("-inf")
         called.clear()
@@ -37,15 +37,15 @@ def test_sessions_in_many_partitions_hold_nobody_up_who_closes(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, farewell_s: float, ended: int
 ) -> None:
     cluster = make_cluster(1)
-    act, acted = RemoteBackend._action, []
+    act, acted = ClusterClient._action, []
 
-    def watch(backend: RemoteBackend, endpoint: str, name: str, *more: Any) -> bytes:
+    def watch(backend: ClusterClient, endpoint: str, name: str, *more: Any) -> bytes:
         acted.append(name)
         return act(backend, endpoint, name, *more)
 
-    monkeypatch.setattr(RemoteBackend, "_action", watch)
+    monkeypatch.setattr(ClusterClient, "_action", watch)
     with marble.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
         db.create_table("orders", SCHEMA, ["id"], partitions=8).write(rows(0, 100))
-        assert isinstance(db._backend, RemoteBackend)
+        assert isinstance(db._backend, ClusterClient)
         db._backend._tracker.presence.farewell_s = farewell_s
     assert acted.count("close_session") == ended, "that of the catalog, and one for each partition"

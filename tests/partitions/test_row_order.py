@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble.database import merging, partitions
+from marble.router import merging, partitions
 from marble.sql.row_order import ignores_order
 
 IGNORING = [

@@ -15,7 +15,7 @@ import pytest
 from server.cluster import PATIENT, Cluster, eventually
 
 import marble
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.client.small_reads import ScanCall, SmallReads
 from marble.database import Consistency, single_rows
 from marble.errors import UsageError
@@ -168,8 +168,8 @@ def test_what_gets_no_answer_is_asked_for_in_the_other_way(
         table, rows = filled(db, answer)
         await_short_way(table.scan(limit=7).to_table, by_threads)
         left: list[float] = []
-        scan = RemoteBackend.scan
-        monkeypatch.setattr(RemoteBackend, "scan", lambda *given: left.append(left_s(math.inf)) or scan(*given))
+        scan = ClusterClient.scan
+        monkeypatch.setattr(ClusterClient, "scan", lambda *given: left.append(left_s(math.inf)) or scan(*given))
         monkeypatch.setattr(single_rows, "PATIENCE_S", math.inf)
         monkeypatch.setattr(ScanCall, "ask", lambda _: asked)
         with within(12):

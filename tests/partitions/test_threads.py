@@ -15,7 +15,7 @@ import pytest
 from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
-from marble.client.client import RemoteBackend, RemotePartition
+from marble.client.client import ClusterClient, RemotePartition
 from marble.database.write_gathering import WriteGathering
 from marble.server.ordered_writes import OrderedWrites
 from marble.server.partition_clients import NodePartition
@@ -156,7 +156,7 @@ def test_who_seeks_a_partition_while_the_client_is_closed_hears_that(
     url = url_of(make_cluster(1, **PATIENT))
     with marble.connect(url) as db:
         db.create_table("t", SCHEMA, ["id"], partitions=2)
-    owner = RemoteBackend if step == "partition" else RemotePartition
+    owner = ClusterClient if step == "partition" else RemotePartition
     taken, db = getattr(owner, step), marble.connect(url, timeout_s=2)
 
     def take_and_close(*args: object) -> object:

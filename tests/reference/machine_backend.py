@@ -15,7 +15,7 @@ from marble.model.alteration import Alteration
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
-from marble.node.local import scan_view
+from marble.node.local_replica import scan_view
 from marble.types import EntryKind
 
 

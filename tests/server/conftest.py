@@ -10,7 +10,7 @@ import pytest
 from server.cluster import WAIT_S, Cluster
 
 import marble
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.database import Database
 
 
@@ -53,7 +53,7 @@ def db(way: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Dat
         return
     shared: Cluster = request.getfixturevalue("shared")
     if way == "remote":
-        with Database(RemoteBackend(tuple(shared.config.endpoints.values()), ClientOptions(WAIT_S))) as database:
+        with Database(ClusterClient(tuple(shared.config.endpoints.values()), ClientOptions(WAIT_S))) as database:
             yield database
         return
     yield shared.servers[shared.follower() if way == "follower" else shared.leader()].database

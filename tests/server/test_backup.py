@@ -12,7 +12,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, free_endpoints, 
 import marble
 from marble.backup.checkpoint import CHECKPOINTS
 from marble.backup.operations import backup, restore, verify_directory
-from marble.client.client import ClientOptions, RemoteBackend, connect
+from marble.client.client import ClientOptions, ClusterClient, connect
 from marble.commands.cli import main
 from marble.config import RaftClusterConfig
 from marble.errors import UnavailableError, UsageError
@@ -115,7 +115,7 @@ def test_a_checkpoint_of_a_server(make_cluster: MakeCluster, tmp_path: Path) -> 
 def test_what_a_node_does_not_hand_out(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(1)
     (endpoint,) = cluster.config.endpoints.values()
-    backend = RemoteBackend((endpoint,), ClientOptions(WAIT_S))
+    backend = ClusterClient((endpoint,), ClientOptions(WAIT_S))
     with contextlib.closing(backend):
         begun = backend.ask_one(endpoint, "begin_backup", b"")
         good = {"token": begun["token"], "path": "identity.json", "offset": 0, "bytes": 5}

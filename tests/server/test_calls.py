@@ -26,7 +26,7 @@ import marble
 from marble._core.client import CallTable
 from marble._core.node import REFUSED
 from marble.client.call_streams import CallStreams
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.client.small_reads import _Place
 from marble.database import Database
 from marble.errors import ConditionError, ForbiddenError, OutcomeUnknownError, UsageError
@@ -49,7 +49,7 @@ def connect(cluster: Cluster, timeout_s: float = 30.0) -> Database:
 def answered(db: Database) -> int:
     """Over how many streams of calls this client has one now."""
     backend = db._backend
-    assert isinstance(backend, RemoteBackend)
+    assert isinstance(backend, ClusterClient)
     streams = [place.stream for place in backend._call_streams._places.values()]
     return sum(stream is not None and not stream.ended for stream in streams)
 
@@ -515,10 +515,10 @@ cluster.stop()
 """
 
 
-def after_a_look_up(db: marble.Database, table: str) -> tuple[RemoteBackend, _Place]:
+def after_a_look_up(db: marble.Database, table: str) -> tuple[ClusterClient, _Place]:
     found, backend = db.table(table), db._backend
     assert found.get(1) is None
-    assert isinstance(backend, RemoteBackend)
+    assert isinstance(backend, ClusterClient)
     return backend, _Place(0, found.info, local=False)
 
 
@@ -568,9 +568,9 @@ def test_nor_by_one_that_ends_while_garbage_is_collected(shared: Cluster, table:
 def test_a_transaction_after_a_pause_asks_nobody_who_leads_and_finds_the_next_one(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, keys, asked, ask = make_cluster(), itertools.count(), [], RemoteBackend._ask_who_leads
+    cluster, keys, asked, ask = make_cluster(), itertools.count(), [], ClusterClient._ask_who_leads
     monkeypatch.setattr("marble.client.endpoints.FRESH_S", 0.0)
-    monkeypatch.setattr(RemoteBackend, "_ask_who_leads", lambda *args: asked.append(args) or ask(*args))
+    monkeypatch.setattr(ClusterClient, "_ask_who_leads", lambda *args: asked.append(args) or ask(*args))
     with connect(cluster) as db:
         table = db.create_table("t", SCHEMA, ["id"])
 

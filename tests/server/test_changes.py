@@ -15,7 +15,7 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused, rows
 
 import marble
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.database import Database
 from marble.errors import UsageError
 from marble.model.changes import INDEX, OPERATION
@@ -49,7 +49,7 @@ def test_every_node_gives_the_same_changes_whole_and_from_every_index(
         orders.write(rows(4, 6), if_absent=True)
     last = orders.delete_range(between=(1, 1))
     # As if nobody told who leads: the node that was named is asked.
-    monkeypatch.setattr(RemoteBackend, "_seek_leader", lambda *_: (None, []))
+    monkeypatch.setattr(ClusterClient, "_seek_leader", lambda *_: (None, []))
     with marble.connect(f"grpc://{shared.config.endpoints[node]}", timeout_s=WAIT_S) as near:
         (batch,) = near.table(table).changes(before - 1, timeout_s=0)
         assert batch[OPERATION].to_pylist() == [*5 * ["write"], "delete", "delete_range"]

@@ -16,7 +16,7 @@ import pytest
 from server.cluster import eventually
 
 from marble.client import small_reads
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.client.endpoints import SEARCHES_MAX
 from marble.errors import ForbiddenError, MarbleError, UnauthenticatedError, UnavailableError, UsageError
 from marble.model.requests import ScanRequest
@@ -80,11 +80,11 @@ def nodes() -> Iterator[list[Node]]:
 
 
 @pytest.fixture
-def make() -> Iterator[Callable[..., RemoteBackend]]:
-    made: list[RemoteBackend] = []
+def make() -> Iterator[Callable[..., ClusterClient]]:
+    made: list[ClusterClient] = []
 
-    def backend(*endpoints: str, timeout_s: float = DEADLINE_S) -> RemoteBackend:
-        made.append(RemoteBackend(endpoints, ClientOptions(timeout_s)))
+    def backend(*endpoints: str, timeout_s: float = DEADLINE_S) -> ClusterClient:
+        made.append(ClusterClient(endpoints, ClientOptions(timeout_s)))
         return made[-1]
 
     yield backend
@@ -93,7 +93,7 @@ def make() -> Iterator[Callable[..., RemoteBackend]]:
 
 
 def test_it_follows_a_nodes_word_to_a_leader_that_it_was_not_given(
-    nodes: list[Node], make: Callable[..., RemoteBackend]
+    nodes: list[Node], make: Callable[..., ClusterClient]
 ) -> None:
     follower, leader, _ = nodes
     everyone = [node.endpoint for node in nodes]
@@ -106,7 +106,7 @@ def test_it_follows_a_nodes_word_to_a_leader_that_it_was_not_given(
 
 @pytest.mark.slow
 def test_a_leader_that_only_this_client_does_not_reach_is_named_and_not_sought_for_each_look_up(
-    nodes: list[Node], make: Callable[..., RemoteBackend], monkeypatch: pytest.MonkeyPatch
+    nodes: list[Node], make: Callable[..., ClusterClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     follower, leader, _ = nodes
     follower.says("follower", leader.endpoint, [follower.endpoint, leader.endpoint])
@@ -126,7 +126,7 @@ def test_a_leader_that_only_this_client_does_not_reach_is_named_and_not_sought_f
 
 
 def test_the_pause_after_a_search_in_vain_is_as_long_as_all_has_been_in_vain(
-    nodes: list[Node], make: Callable[..., RemoteBackend], monkeypatch: pytest.MonkeyPatch
+    nodes: list[Node], make: Callable[..., ClusterClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads, now, sought = make(nodes[0].endpoint)._small_reads, [1000.0], []
 
@@ -144,7 +144,7 @@ def test_the_pause_after_a_search_in_vain_is_as_long_as_all_has_been_in_vain(
 
 
 def test_threads_that_have_lost_the_leader_take_what_one_of_them_finds(
-    nodes: list[Node], make: Callable[..., RemoteBackend]
+    nodes: list[Node], make: Callable[..., ClusterClient]
 ) -> None:
     leader = nodes[0]
     leader.says("leader", leader.endpoint, [leader.endpoint])
@@ -161,7 +161,7 @@ def test_threads_that_have_lost_the_leader_take_what_one_of_them_finds(
 
 
 def test_an_idle_client_hears_of_new_nodes_when_its_first_one_has_gone(
-    nodes: list[Node], make: Callable[..., RemoteBackend]
+    nodes: list[Node], make: Callable[..., ClusterClient]
 ) -> None:
     gone, there, new = nodes
     there.says("follower", new.endpoint, [there.endpoint, new.endpoint])
@@ -171,7 +171,7 @@ def test_an_idle_client_hears_of_new_nodes_when_its_first_one_has_gone(
 
 
 def test_a_node_that_catches_up_is_waited_for_if_no_other_helps(
-    nodes: list[Node], make: Callable[..., RemoteBackend]
+    nodes: list[Node], make: Callable[..., ClusterClient]
 ) -> None:
     behind, other = (node.endpoint for node in nodes[:2])
     backend, asked = make(behind, other), []
@@ -188,7 +188,7 @@ def test_a_node_that_catches_up_is_waited_for_if_no_other_helps(
 
 
 def test_a_search_that_time_cut_short_does_not_say_why_there_is_no_leader(
-    nodes: list[Node], make: Callable[..., RemoteBackend]
+    nodes: list[Node], make: Callable[..., ClusterClient]
 ) -> None:
     backend, found = make(nodes[0].endpoint), ["none answers", "they elect"]
 
@@ -203,7 +203,7 @@ def test_a_search_that_time_cut_short_does_not_say_why_there_is_no_leader(
 
 @pytest.mark.parametrize("fault", ["hangs", "has gone"])
 def test_who_waits_for_a_lease_leaves_a_node_that(
-    nodes: list[Node], make: Callable[..., RemoteBackend], fault: str
+    nodes: list[Node], make: Callable[..., ClusterClient], fault: str
 ) -> None:
     first, second, _ = nodes
     second.status = lambda: {"free": True}
@@ -214,7 +214,7 @@ def test_who_waits_for_a_lease_leaves_a_node_that(
     assert [backend.await_lease("it", 600.0, 0.5) for _ in range(2)] == [False, True]
 
 
-def test_nodes_that_name_one_another_do_not_keep_it_busy(nodes: list[Node], make: Callable[..., RemoteBackend]) -> None:
+def test_nodes_that_name_one_another_do_not_keep_it_busy(nodes: list[Node], make: Callable[..., ClusterClient]) -> None:
     first, second, _ = nodes
     first.says("follower", second.endpoint, [first.endpoint, second.endpoint])
     second.says("follower", first.endpoint, [first.endpoint, second.endpoint])
@@ -226,7 +226,7 @@ def test_nodes_that_name_one_another_do_not_keep_it_busy(nodes: list[Node], make
 
 
 def test_what_asks_about_one_replica_stays_with_the_nodes_that_were_given(
-    nodes: list[Node], make: Callable[..., RemoteBackend]
+    nodes: list[Node], make: Callable[..., ClusterClient]
 ) -> None:
     given, leader, _ = nodes
     everyone = [node.endpoint for node in nodes]
@@ -240,7 +240,7 @@ def test_what_asks_about_one_replica_stays_with_the_nodes_that_were_given(
     assert backend.scan(TABLE, ScanRequest()).read_all().num_rows == 0
 
 
-def test_a_node_that_is_gone_is_passed_over(nodes: list[Node], make: Callable[..., RemoteBackend]) -> None:
+def test_a_node_that_is_gone_is_passed_over(nodes: list[Node], make: Callable[..., ClusterClient]) -> None:
     gone, alive, _ = nodes
     alive.says("leader", alive.endpoint, [alive.endpoint])
     gone.shutdown()
@@ -249,7 +249,7 @@ def test_a_node_that_is_gone_is_passed_over(nodes: list[Node], make: Callable[..
 
 @pytest.mark.parametrize("read", ["status", "scan"])
 def test_a_node_that_hangs_costs_its_share_of_one_read_and_is_then_asked_last(
-    nodes: list[Node], make: Callable[..., RemoteBackend], read: str
+    nodes: list[Node], make: Callable[..., ClusterClient], read: str
 ) -> None:
     hung, alive, _ = nodes
     hung.hung = True
@@ -264,7 +264,7 @@ def test_a_node_that_hangs_costs_its_share_of_one_read_and_is_then_asked_last(
 
 
 def test_who_hangs_is_not_followed_to_by_those_who_still_name_it(
-    nodes: list[Node], make: Callable[..., RemoteBackend]
+    nodes: list[Node], make: Callable[..., ClusterClient]
 ) -> None:
     """Followers name a leader for a while after it is gone; whoever was found silent is asked last then."""
     hung, follower, leader = nodes
@@ -281,7 +281,7 @@ def test_who_hangs_is_not_followed_to_by_those_who_still_name_it(
 
 @pytest.mark.parametrize("name", ["marble-client-watch", "marble-put-"])
 def test_close_after_ctrl_c_while_a_thread_was_started(
-    nodes: list[Node], make: Callable[..., RemoteBackend], monkeypatch: pytest.MonkeyPatch, name: str
+    nodes: list[Node], make: Callable[..., ClusterClient], monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     start = threading.Thread.start
 
@@ -298,7 +298,7 @@ def test_close_after_ctrl_c_while_a_thread_was_started(
     backend.close()
 
 
-def test_a_scan_that_stands_still_is_given_up(nodes: list[Node], make: Callable[..., RemoteBackend]) -> None:
+def test_a_scan_that_stands_still_is_given_up(nodes: list[Node], make: Callable[..., ClusterClient]) -> None:
     node = nodes[0]
     node.rows = [pa.record_batch({"k": [number]}, schema=SCHEMA) for number in range(3)]
     node.silent_after = 2
@@ -311,7 +311,7 @@ def test_a_scan_that_stands_still_is_given_up(nodes: list[Node], make: Callable[
 @pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("fate", ["dies", "hangs"])
 def test_a_scan_begins_anew_if_its_node_goes_before_any_rows_have_come(
-    nodes: list[Node], make: Callable[..., RemoteBackend], fate: str
+    nodes: list[Node], make: Callable[..., ClusterClient], fate: str
 ) -> None:
     first, second, _ = nodes
 
@@ -332,7 +332,7 @@ def test_a_scan_begins_anew_if_its_node_goes_before_any_rows_have_come(
 @pytest.mark.parametrize("refusal", [UnauthenticatedError, ForbiddenError, UsageError])
 @pytest.mark.parametrize("gone", range(3))
 def test_what_all_refuse_is_told_at_once_although_a_node_is_gone(
-    nodes: list[Node], make: Callable[..., RemoteBackend], refusal: type[MarbleError], gone: int
+    nodes: list[Node], make: Callable[..., ClusterClient], refusal: type[MarbleError], gone: int
 ) -> None:
     """A token that nobody knows, say, or a partition of a table that was dropped."""
 
@@ -346,7 +346,7 @@ def test_what_all_refuse_is_told_at_once_although_a_node_is_gone(
         make(*(node.endpoint for node in nodes))._locate(time.monotonic() + 2, False)
 
 
-def test_what_one_node_refuses_others_may_take(nodes: list[Node], make: Callable[..., RemoteBackend]) -> None:
+def test_what_one_node_refuses_others_may_take(nodes: list[Node], make: Callable[..., ClusterClient]) -> None:
     """As while a new token goes round, and a leader is elected."""
     refusing, electing, gone = nodes
 
@@ -363,7 +363,7 @@ def test_what_one_node_refuses_others_may_take(nodes: list[Node], make: Callable
 
 
 def test_no_stream_begins_while_it_closes(
-    nodes: list[Node], make: Callable[..., RemoteBackend], monkeypatch: pytest.MonkeyPatch
+    nodes: list[Node], make: Callable[..., ClusterClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backend = make(nodes[0].endpoint)
     backend._stream(TABLE, "upsert", SCHEMA)
@@ -383,7 +383,7 @@ def test_no_stream_begins_while_it_closes(
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("marble-put-")]
 
 
-def test_after_close_it_says_so(nodes: list[Node], make: Callable[..., RemoteBackend]) -> None:
+def test_after_close_it_says_so(nodes: list[Node], make: Callable[..., ClusterClient]) -> None:
     backend = make(nodes[0].endpoint)
     backend.close()
     with pytest.raises(UsageError, match="closed"):
@@ -392,7 +392,7 @@ def test_after_close_it_says_so(nodes: list[Node], make: Callable[..., RemoteBac
 
 
 def test_a_scan_with_a_limit_behind_a_filter_ends_when_it_has_enough(
-    nodes: list[Node], make: Callable[..., RemoteBackend]
+    nodes: list[Node], make: Callable[..., ClusterClient]
 ) -> None:
     node = nodes[0]
     node.rows = [pa.record_batch({"k": [number]}, schema=SCHEMA) for number in range(4)]

@@ -18,7 +18,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, Writer, eventually, free_end
 import marble
 from marble.client import watchdog
 from marble.client.admin import ClusterAdmin
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.commands.cli import main
 from marble.database import Database
 from marble.errors import NotLeaderError, UnavailableError, UsageError
@@ -40,7 +40,7 @@ class Load(Writer):
     """A client of its own that writes all the time."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self._backend = RemoteBackend(tuple(cluster.config.endpoints.values()), ClientOptions(WAIT_S))
+        self._backend = ClusterClient(tuple(cluster.config.endpoints.values()), ClientOptions(WAIT_S))
         self._database = Database(self._backend)
         super().__init__(self._database.table("t"))
 
@@ -572,7 +572,7 @@ def test_a_lost_answer_to_an_action_is_fetched(shared: Cluster, monkeypatch: pyt
         return answer
 
     monkeypatch.setattr(actions_module.Actions, "do", lose_first)
-    backend = RemoteBackend(tuple(shared.config.endpoints.values()), ClientOptions(WAIT_S))
+    backend = ClusterClient(tuple(shared.config.endpoints.values()), ClientOptions(WAIT_S))
     with Database(backend) as database:
         database.create_table(name, SCHEMA, ["id"])
         # Dropping what an earlier attempt has dropped would be an error: this is the answer to that attempt.
@@ -581,7 +581,7 @@ def test_a_lost_answer_to_an_action_is_fetched(shared: Cluster, monkeypatch: pyt
 
 
 def test_an_action_whose_session_ended_has_another(shared: Cluster) -> None:
-    backend = RemoteBackend(tuple(shared.config.endpoints.values()), ClientOptions(WAIT_S))
+    backend = ClusterClient(tuple(shared.config.endpoints.values()), ClientOptions(WAIT_S))
     with Database(backend) as database:
         database.create_table("ended", SCHEMA, ["id"])
         ended = backend._leader_client.session

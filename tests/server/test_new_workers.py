@@ -15,7 +15,7 @@ from transport import pki
 
 import marble
 from marble.client.admin import ClusterAdmin
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.commands.cli import main
 from marble.config import parse_endpoint
 from marble.server.running_cluster import ANSWER_S
@@ -62,14 +62,14 @@ def test_who_fails_at_tls_starts_no_cluster(workers: Workers, running: Any, new:
 
 
 def test_a_busy_node_is_waited_for(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
-    ask = RemoteBackend.ask_one
+    ask = ClusterClient.ask_one
 
-    def ask_busy(client: RemoteBackend, endpoint: str, name: str, body: bytes, timeout_s: float | None = None) -> Any:
+    def ask_busy(client: ClusterClient, endpoint: str, name: str, body: bytes, timeout_s: float | None = None) -> Any:
         if timeout_s is not None and timeout_s <= ANSWER_S:
             raise marble.UnavailableError("no answer in time")
         return ask(client, endpoint, name, body, timeout_s)
 
-    monkeypatch.setattr(RemoteBackend, "ask_one", ask_busy)
+    monkeypatch.setattr(ClusterClient, "ask_one", ask_busy)
     with workers.serve(1, 1) as db:
         db.create_table("t", SCHEMA, ["id"])
         with workers.serve(2, 2):
@@ -140,6 +140,6 @@ def test_a_refusal_counts_also_if_its_node_is_gone_afterwards(
     def refuse(*_: object) -> None:
         raise marble.UnauthenticatedError("the token is wrong")
 
-    monkeypatch.setattr(RemoteBackend, "ask_one", refuse)
+    monkeypatch.setattr(ClusterClient, "ask_one", refuse)
     with pytest.raises(marble.UnauthenticatedError, match="new node 1 cannot ask"), workers.serve(1, 1):
         pass

@@ -17,9 +17,9 @@ from server.test_calls import connect
 import marble
 from marble.database import Database
 from marble.node import engine
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 
-Place = tuple[Database, LocalBackend]
+Place = tuple[Database, LocalReplica]
 """A database, and the node that leads."""
 
 
@@ -36,7 +36,7 @@ def place(request: pytest.FixtureRequest, make_cluster: Callable[..., Cluster], 
 
 
 @contextlib.contextmanager
-def applying_on_demand(backend: LocalBackend, patience_s: float) -> Iterator[threading.Event]:
+def applying_on_demand(backend: LocalReplica, patience_s: float) -> Iterator[threading.Event]:
     """Nothing is applied until somebody asks for it, or for so long. The event says that one of the two has happened."""
     backend.confirm()
     asked, apply, applying = threading.Event(), backend.machine.apply, backend.node.applying

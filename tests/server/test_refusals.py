@@ -20,7 +20,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, encode_schema, eventually, o
 
 import marble
 from marble.client.call_streams import CallStreams
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.errors import UsageError
 from marble.server import service as service_module
 from marble.transport.stream import limits
@@ -200,7 +200,7 @@ def test_an_attempt_without_time_to_hear_who_leads_hides_no_limit(
     shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, pause_s: float, opens_slowly: bool
 ) -> None:
     """If the stream takes long to open, the refusal is there before anything is written."""
-    locate, open_stream = RemoteBackend._locate, WriteStream._open
+    locate, open_stream = ClusterClient._locate, WriteStream._open
 
     def open_slowly(self: WriteStream, client: flight.FlightClient, *rest: Any) -> object:
         def exchange(*asked: Any) -> object:
@@ -211,12 +211,12 @@ def test_an_attempt_without_time_to_hear_who_leads_hides_no_limit(
 
         return open_stream(self, mock.Mock(wraps=client, do_exchange=exchange), *rest)
 
-    def locate_slowly(self: RemoteBackend, deadline: float, failed: bool) -> flight.FlightClient:
+    def locate_slowly(self: ClusterClient, deadline: float, failed: bool) -> flight.FlightClient:
         if deadline < time.monotonic() + 0.45:
             raise marble.UnavailableError("none answers")
         return locate(self, deadline, failed)
 
-    monkeypatch.setattr(RemoteBackend, "_locate", locate_slowly)
+    monkeypatch.setattr(ClusterClient, "_locate", locate_slowly)
     if opens_slowly:
         monkeypatch.setattr(WriteStream, "_open", open_slowly)
     monkeypatch.setattr(limits, "longer", lambda _: pause_s)

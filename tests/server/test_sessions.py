@@ -13,7 +13,7 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused, rows
 
 from marble.client.call_streams import CallStreams
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.database import Database
 from marble.errors import SessionExpiredError, UsageError
 from marble.model.schema import TableInfo
@@ -35,7 +35,7 @@ def database(shared: Cluster) -> Iterator[Database]:
 
 
 def connect(cluster: Cluster) -> Database:
-    return Database(RemoteBackend(tuple(cluster.config.endpoints.values()), ClientOptions(WAIT_S)))
+    return Database(ClusterClient(tuple(cluster.config.endpoints.values()), ClientOptions(WAIT_S)))
 
 
 def test_the_id_of_a_session_tells_nothing_of_the_next(shared: Cluster, node: int) -> None:

@@ -21,12 +21,12 @@ from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 from server.test_calls import ANSWER, CALL, connect
 
 import marble.aio
-from marble.client.client import RemoteBackend
+from marble.client.client import ClusterClient
 from marble.client.small_reads import SmallReads
 from marble.errors import UnavailableError, UsageError
 from marble.lsm.indexes import entries_for, shapes_of
 from marble.model.requests import ScanRequest
-from marble.node.local import scan_view
+from marble.node.local_replica import scan_view
 from marble.runtime.deadlines import within
 from marble.server import service
 from marble.transport.wire import tables as wire
@@ -55,7 +55,7 @@ def by_call[T](read: Callable[[], T]) -> T:
 
     def attempt() -> list[T]:
         with pytest.MonkeyPatch.context() as patch, contextlib.suppress(OtherWayError):
-            patch.setattr(RemoteBackend, "_call", refuse)
+            patch.setattr(ClusterClient, "_call", refuse)
             return [read()]
         read()
         return []
@@ -190,8 +190,8 @@ def test_what_would_hold_other_calls_up_comes_whole_by_a_stream(
             found.delete(list(range(99_999)))
             expected = expected.slice(99_999)
         by_call(found.scan(between=(-9, -1)).to_table)
-        streams, begin = [], RemoteBackend._begin_scan
-        monkeypatch.setattr(RemoteBackend, "_begin_scan", lambda *args: streams.append(args) or begin(*args))
+        streams, begin = [], ClusterClient._begin_scan
+        monkeypatch.setattr(ClusterClient, "_begin_scan", lambda *args: streams.append(args) or begin(*args))
         assert found.scan(between=(0, None)).to_table().to_pydict() == expected.to_pydict()
         assert len(streams) == 1
 
@@ -208,8 +208,8 @@ def test_what_an_index_does_not_find_at_once_comes_whole_by_a_stream(
         assert by_call(table.scan(filter=pc.field("group") == 0).to_table).num_rows == 1
         if why == "no index":
             other.drop_index(table.name, ["group"])
-        streams, begin = [], RemoteBackend._begin_scan
-        monkeypatch.setattr(RemoteBackend, "_begin_scan", lambda *args: streams.append(args) or begin(*args))
+        streams, begin = [], ClusterClient._begin_scan
+        monkeypatch.setattr(ClusterClient, "_begin_scan", lambda *args: streams.append(args) or begin(*args))
         assert table.scan(filter=pc.field("group") == 1).to_table()["id"].to_pylist() == list(range(1, count + 1))
         assert len(streams) == 1
 
@@ -369,7 +369,7 @@ def test_a_local_count_fetches_no_rows_and_asks_no_leader(
         assert cluster.servers[node].database.table("t").count_rows() == 100
         for other in {1, 2, 3} - {node}:
             cluster.stop_node(other)
-        monkeypatch.delattr(RemoteBackend, "scan")
+        monkeypatch.delattr(ClusterClient, "scan")
         assert table.count_rows(consistency="local") == 100
 
 

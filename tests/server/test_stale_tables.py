@@ -15,7 +15,7 @@ from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
 from marble.errors import UsageError
-from marble.node.local import LocalBackend
+from marble.node.local_replica import LocalReplica
 
 SCHEMA = pa.schema([("k", pa.int64()), ("v", pa.int64())])
 ROWS = [{"k": 1, "v": 2}, {"k": 2, "v": 1}]
@@ -54,7 +54,7 @@ def test_a_table_from_before_an_alteration_reads_the_latest_row_in_the_short_way
     with marble.open(tmp_path / "data") as db:
         old, new = db.create_table("t", SCHEMA, ["k"]), db.table("t")
         new.alter(add={"note": pa.string()}, rename={"v": "w"})
-        monkeypatch.delattr(LocalBackend, "get_many")
+        monkeypatch.delattr(LocalReplica, "get_many")
         for number in range(200):
             row = {"k": 1, "w": number, "note": "x"}
             new.write(row)

@@ -14,7 +14,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, encode_schema, eventually, o
 
 import marble
 from marble._core.rows import KeyCodec
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.client.small_reads import SmallReads
 from marble.database import Database
 from marble.errors import UsageError
@@ -32,7 +32,7 @@ STATE = pa.schema([("k", pa.string()), ("n", pa.int64()), ("rows", pa.int64()), 
 @pytest.fixture
 def database(shared: Cluster, node: int) -> Iterator[Database]:
     """A client that knows one node: the leader or a follower."""
-    with Database(RemoteBackend([shared.config.endpoints[node]], ClientOptions(WAIT_S))) as made:
+    with Database(ClusterClient([shared.config.endpoints[node]], ClientOptions(WAIT_S))) as made:
         yield made
 
 
@@ -270,16 +270,16 @@ def test_a_table_is_found_without_the_others(
     shared: Cluster, node: int, table: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given: list[int] = []
-    ask = RemoteBackend._action
+    ask = ClusterClient._action
 
-    def act(self: RemoteBackend, endpoint: str, name: str, body: bytes, *more: Any) -> bytes:
+    def act(self: ClusterClient, endpoint: str, name: str, body: bytes, *more: Any) -> bytes:
         answer = ask(self, endpoint, name, body, *more)
         given.append(len(wire.decode_tables(answer)))
         return answer
 
     with marble.connect(f"grpc://{shared.config.endpoints[node]}", timeout_s=WAIT_S) as db:
         db.create_table("another", SCHEMA, key=["id"], exist_ok=True)
-        monkeypatch.setattr(RemoteBackend, "_action", act)
+        monkeypatch.setattr(ClusterClient, "_action", act)
         assert db.table(table).name == table
         with pytest.raises(UsageError, match="no table 'absent'"):
             db.table("absent")

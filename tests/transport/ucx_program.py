@@ -13,7 +13,7 @@ import pyarrow.flight as fl
 from server.cluster import WAIT_S, Cluster, eventually
 
 from marble._core.net import way_to
-from marble.client.client import ClientOptions, RemoteBackend
+from marble.client.client import ClientOptions, ClusterClient
 from marble.config import TransportConfig
 from marble.database import Database
 from marble.transport.port.connections import sockets
@@ -53,7 +53,7 @@ def main(directory: Path) -> None:
     ends = [endpoint.rpartition(":") for endpoint in cluster.config.endpoints.values()]
     known = {int(port) for _, _, port in ends}
     known |= {server._running.flight._listener._server.server_limits.sockets[0] for server in cluster.servers.values()}
-    backend = RemoteBackend(tuple(cluster.config.endpoints.values()), ClientOptions(WAIT_S))
+    backend = ClusterClient(tuple(cluster.config.endpoints.values()), ClientOptions(WAIT_S))
     with Database(backend) as database:
         table = database.create_table("t", SCHEMA, ["id"], merge={"sum": "sum", "text": "max"})
         table.write({"id": -1, "sum": 1, "text": ""})

@@ -2,14 +2,14 @@
 //
 // A fetch of changes waits at the node for any length of time, and holds up no other call.
 //
-// Look-ups of one table that come while others of its group are under way go out together, and share an answer. What changes something goes out
-// together, too, but is answered by itself. Plain writes come from pipelines, which know how much may be under way.
+// Look-ups of one table that come while others of its group are in flight go out together, and share an answer. Changes come
+// from write queues, which decide how much may be in flight.
 //
-// Ownership: whoever waits for an answer keeps it. Thread safety: all of it; `Read` belongs to one thread.
+// Ownership: a caller that waits for an answer keeps it. Thread safety: all of it; `Read` belongs to one thread.
 // Invariants:
-//  1. Of each group one message is under way at a time: so a group that does not answer holds up no other. Steps of transactions over several groups wait
-//     for no answer: those that are owed may wait for them.
-//  2. Whoever finds nobody sending sends all that may go, but see `Hurry`. Nobody holds the mutex over the network.
+//  1. Of each group one message of reads is in flight at a time, so a group that does not answer holds up no other.
+//  2. Changes leave in the order of `PostChange`.
+//  3. A thread that finds no other sending sends all that may go, but see `Hurry`. The mutex is not held over the network.
 #pragma once
 
 #include <Python.h>
@@ -20,11 +20,9 @@
 #include <chrono>
 #include <cstdint>
 #include <deque>
-#include <map>
 #include <memory>
 #include <memory_resource>
 #include <mutex>
-#include <numeric>
 #include <string>
 #include <unordered_map>
 #include <unordered_set>
@@ -39,7 +37,7 @@
 #include "net/flight_objects.hpp"
 #include "lsm/gather.hpp"
 #include "rows/key_codec.hpp"
-#include "client/pipeline.hpp"
+#include "threads/send_mode.hpp"
 #include "rows/plain_table.hpp"
 
 namespace marble {
@@ -52,7 +50,7 @@ struct CallTable {
   std::shared_ptr<arrow::Schema> rows;  // of answers
 };
 
-// One call under way: keys that are looked up together, another read, or a change.
+// One call in flight: keys that are looked up together, or another read.
 struct Asked {
   // kNotHere: nothing was done, nor will be; kLost: nobody knows what came of it.
   enum State { kWaits = 0, kAnswered = 1, kNotHere = -1, kLost = -2 };
@@ -65,7 +63,6 @@ struct Asked {
   std::vector<CallerRef> callers;          // who waits for it
   std::vector<std::pair<uint64_t, uint32_t>> tickets;  // of those who do not, with their first rows
 
-  std::shared_ptr<size_t> message;  // how many answers are owed to what it went out with
 
   State state = kWaits;
   CallAnswer answer{};
@@ -80,7 +77,20 @@ inline arrow::Status EncodeKeys(const KeyCodec& codec, const arrow::RecordBatch&
   return Guarded([&] { return codec.Encode(keys, out); });
 }
 
-class CallStream final : public LineStream {
+// Why a stream broke, as pyarrow tells it: `code` is that of Flight's errors, or -1 for a broken connection, -2 for anything else.
+struct Failure {
+  int code;
+  std::string message, extra;
+};
+inline Failure Explain(const arrow::Status& status) {
+  const auto detail = arrow::flight::FlightStatusDetail::UnwrapStatus(status);
+  if (detail == nullptr) return {status.IsIOError() ? -1 : -2, status.message(), ""};
+  return {static_cast<int>(detail->code()), status.message(), detail->extra_info()};
+}
+
+constexpr uint64_t kChangeBit = uint64_t{1} << 62;  // Set in the numbers of changes.
+
+class CallStream {
  public:
   CallStream(std::shared_ptr<arrow::flight::MetadataRecordBatchWriter> writer, std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader)
       : writer_(std::move(writer)), reader_(std::move(reader)) {}
@@ -141,15 +151,7 @@ class CallStream final : public LineStream {
     SendAll(&lock);
     return asked;
   }
-  // A change of somebody who has a `ticket`, if it can go out when an answer comes that is owed. Waits for nobody, so its caller keeps Python's lock: to
-  // give that up for each of a thousand tasks would wake who hears answers each time. False: nothing was done.
-  bool GatherChange(const Call& head, const std::string& payload, uint64_t ticket) {
-    const std::unique_lock lock(mutex_, std::try_to_lock);
-    if (!lock || ended_ || !owed_.contains(LineOf(head))) return false;
-    AddCall(head, payload, ticket);
-    return true;
-  }
-  // The same of a change or a scan, whatever is owed. It waits for the next `Release`, if one is to come.
+  // A scan of a caller that has a `ticket`. It waits for the next `Release`, if one is to come.
   void Post(const Call& head, const std::string& payload, uint64_t ticket) {
     std::unique_lock lock(mutex_);
     AddCall(head, payload, ticket);
@@ -170,7 +172,7 @@ class CallStream final : public LineStream {
   void Fetch(uint64_t number, uint32_t group, std::string payload) {
     std::unique_lock lock(mutex_);
     if (ended_) return;
-    if (fetches_.empty() && sent_.empty()) heard_ = Clock::now();
+    if (owed_now_ == Owed::kNothing) heard_ = Clock::now();
     fetches_.insert(number);
     NoteOwed();
     following_.emplace_back(Call{number, 0, 0, group, 0, kFetch, 0, 0, {}}, std::move(payload));
@@ -185,37 +187,28 @@ class CallStream final : public LineStream {
     SendAll(&lock);
   }
 
-  // -- plain writes
+  // -- changes
 
-  // `pipeline` hears the answers of `line` from now on; null: nobody does.
-  void SetLine(uint64_t line, std::shared_ptr<Pipeline> pipeline) {
+  // Queues a change with its `rows` or its `payload`; `Send` must follow. Never blocks. False: the stream has ended.
+  bool PostChange(const Call& head, std::shared_ptr<arrow::RecordBatch> rows, std::shared_ptr<arrow::Buffer> payload) {
+    const int64_t bytes = rows == nullptr ? payload->size() : BytesOf(*rows);
     const std::lock_guard lock(mutex_);
-    if (pipeline == nullptr || ended_) {
-      Forget(line);
-    } else {
-      lines_[line].pipeline = std::move(pipeline);
-    }
+    if (ended_) return false;
+    if (owed_now_ != Owed::kAnswers) heard_ = Clock::now();
+    unanswered_bytes_ += changes_[head.number] = bytes;
+    outbox_.push_back({head, std::move(rows), std::move(payload)});
+    NoteOwed();
+    return true;
   }
-  arrow::Status Write(PartWrite place, uint32_t kind, const std::shared_ptr<arrow::RecordBatch>& rows) override {
-    ARROW_ASSIGN_OR_RAISE(auto payload, EncodePayload(*rows, PoolForMessage(BytesOfBuffers(*rows))));
-    std::unique_lock lock(mutex_);
-    if (ended_) return arrow::Status::IOError("the stream has ended");
-    written_bytes_ += payload->size();
-    if (const auto line = lines_.find(place.line); line != lines_.end()) unanswered_bytes_ += line->second.unanswered.emplace_back(payload->size());
-    written_.emplace_back(Call{place.line, place.session, place.sequence, place.group, place.table, kind, 0, place.begins, {}}, std::move(payload));
-    SendAll(&lock);
-    return arrow::Status::OK();
-  }
-  // Until `Release`, what is written goes nowhere unless it is much. Takes no lock: who calls has Python's, for which others wait.
+  // Changes with higher numbers were never sent.
+  uint64_t last_change_sent() const { return last_change_sent_; }
+  int64_t unanswered_bytes() const { return unanswered_bytes_; }
+
+  // Until `Release`, reads of callers that do not wait stay here. Takes no lock: the caller has the GIL, for which others wait.
   void Hold() { ++holders_; }
   void Release() {
     std::unique_lock lock(mutex_);
     --holders_;
-    SendAll(&lock);
-  }
-  void Flush() override {
-    std::unique_lock lock(mutex_);
-    written_bytes_ = kHeldMax;
     SendAll(&lock);
   }
 
@@ -224,11 +217,10 @@ class CallStream final : public LineStream {
   // What Python is needed for. Nothing: the stream has ended.
   struct News {
     std::vector<AskedRef> asked;    // calls of those who do not wait
-    std::vector<uint64_t> written;  // lines with answers for such
-    std::vector<PartAnswer> ended;  // lines, and how they have
-    std::vector<std::pair<CallAnswer, std::shared_ptr<arrow::Buffer>>> fetched;  // answers to fetches of changes
+    std::vector<std::pair<CallAnswer, std::shared_ptr<arrow::Buffer>>> changed, fetched;  // answers to changes, and to fetches
+    arrow::Status broken;  // why the stream has ended, if it broke
 
-    bool empty() const { return asked.empty() && written.empty() && ended.empty() && fetched.empty(); }
+    bool empty() const { return asked.empty() && changed.empty() && fetched.empty(); }
   };
   News Read() {
     News news;
@@ -237,26 +229,24 @@ class CallStream final : public LineStream {
       std::vector<std::pair<CallAnswer, std::shared_ptr<arrow::Buffer>>> answers;
       const bool sound = chunk.ok() && ReadCalls(chunk->app_metadata, chunk->data, &answers).ok();
       if (!sound || (answers.size() == 1 && answers.front().first.number == kHello)) {
+        news.broken = chunk.status();
         End();
         break;
       }
-      std::map<uint64_t, std::vector<uint64_t>> written;
       for (auto& [answer, payload] : answers) {
         if ((answer.number & kFetchBit) != 0) {
           if (TakeFetched(answer)) news.fetched.emplace_back(answer, std::move(payload));
-        } else if (answer.outcome != kWritten) {
-          TakeAnswer(answer, std::move(payload));
-        } else if (answer.index == kRefused || answer.index == kUnknown) {
-          news.ended.push_back({answer.number, answer.index});
+        } else if ((answer.number & kChangeBit) != 0) {
+          news.changed.emplace_back(answer, std::move(payload));
         } else {
-          written[answer.number].push_back(answer.index);
+          TakeAnswer(answer, std::move(payload));
         }
       }
-      Hold();
-      for (const auto& [line, indexes] : written) TakeWritten(line, indexes, &news);
       std::unique_lock lock(mutex_);
-      --holders_;
-      for (const PartAnswer& end : news.ended) Forget(end.line);
+      for (const auto& [answer, payload] : news.changed) {
+        if (const auto change = changes_.extract(answer.number)) unanswered_bytes_ -= change.mapped();
+      }
+      NoteOwed();
       heard_ = Clock::now();
       Tell(&lock);
       SendAll(&lock);
@@ -274,16 +264,18 @@ class CallStream final : public LineStream {
     sent_.clear();
     parked_.clear();
     fetches_.clear();
-    lines_.clear();
+    changes_.clear();
     NoteOwed();
     Tell(&lock);
   }
-  void Cancel() override {
+  void Cancel() {
     if (const auto reader = Share(reader_)) static_cast<arrow::flight::FlightStreamReader*>(reader.get())->Cancel();
   }
   // For who has called `Read`, after `End`. The connection goes now: any traceback may keep this object.
   void LetGo() {
     const auto last = std::pair(Share(writer_), Share(reader_));
+    std::vector<Change> unsent;  // Freed without the mutex: NumPy's memory needs the GIL.
+    if (const std::lock_guard lock(mutex_); ended_) unsent.swap(outbox_);
     const std::lock_guard lock(ends_mutex_);
     writer_.reset();
     reader_.reset();
@@ -301,23 +293,19 @@ class CallStream final : public LineStream {
   using Clock = std::chrono::steady_clock;
   // What the node owes: answers to calls; changes or a heartbeat; or nothing.
   enum class Owed { kNothing, kNews, kAnswers };
-  struct UnderWay {
-    size_t messages = 0, calls = 0;
-  };
   struct Haste {
     const CallStream* stream;
     int64_t unread_max;
     bool has_left;
   };
-  struct WriteLine {
-    std::shared_ptr<Pipeline> pipeline;
-    std::vector<int64_t> unanswered;  // the bytes of each message
+  struct Change {
+    Call head;
+    std::shared_ptr<arrow::RecordBatch> rows;
+    std::shared_ptr<arrow::Buffer> payload;
   };
-  static constexpr int64_t kHeldMax = 4 << 20;
   static constexpr uint32_t kTogetherMax = 4096;  // keys
   static constexpr size_t kBytesMax = 256 << 10;  // of these
   static constexpr double kBeatsLateS = 2;        // a node sends a heartbeat each second while fetches wait
-  static constexpr size_t kChangesMax = 2;        // messages with changes under way
 
   static Call HeadOfLookUp(const CallTable& table) { return {0, 0, 0, table.group, table.id, kGet, 0, 0, table.local, 0}; }
   static AskedRef NewLookUp(const std::shared_ptr<const CallTable>& table) {
@@ -349,13 +337,10 @@ class CallStream final : public LineStream {
   }
 
   // After each change of what is owed, with the lock.
-  void NoteOwed() { owed_now_ = !sent_.empty() ? Owed::kAnswers : fetches_.empty() ? Owed::kNothing : Owed::kNews; }
+  void NoteOwed() { owed_now_ = !sent_.empty() || !changes_.empty() ? Owed::kAnswers : fetches_.empty() ? Owed::kNothing : Owed::kNews; }
 
   // What a group is asked in each of these goes out together.
-  enum Line : uint64_t { kReads, kLocalReads, kChanges, kSteps, kLines };
-  static uint64_t LineOf(const Call& head) {
-    return uint64_t{head.group} * kLines + (head.local ? kLocalReads : IsRead(head) ? kReads : head.kind == kJoint ? kSteps : kChanges);
-  }
+  static uint64_t LineOf(const Call& head) { return uint64_t{head.group} * 2 + (head.local != 0); }
   static size_t CallsOf(const Asked& asked) { return asked.callers.size() + asked.tickets.size(); }
 
   // Takes what may go now out of `waiting_`.
@@ -365,29 +350,17 @@ class CallStream final : public LineStream {
     std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
     std::pmr::unordered_map<uint64_t, size_t> calls(&memory);
     for (const AskedRef& asked : waiting_) calls[LineOf(asked->head)] += CallsOf(*asked);
-    std::erase_if(calls, [this](const auto& each) {
-      const auto owed = owed_.find(each.first);
-      if (owed == owed_.end() || each.first % kLines == kSteps) return false;
-      // While one message with changes waits for the disk, another one is on its way, if that has as many.
-      return each.first % kLines != kChanges || owed->second.messages >= kChangesMax || each.second < owed->second.calls;
-    });
+    std::erase_if(calls, [this](const auto& each) { return owed_.contains(each.first); });
     int64_t ready = 0;
     for (const auto& [line, count] : calls) ready += static_cast<int64_t>(count);
     gathered_ = ready;  // First: who leaves meanwhile looks at it.
     if (ready == 0 || ready < *waking_) return {};
     gathered_ = 0;
     std::vector<AskedRef> together;
-    std::unordered_map<uint64_t, std::shared_ptr<size_t>> messages;
     std::erase_if(waiting_, [&](const AskedRef& asked) {
       const uint64_t line = LineOf(asked->head);
       if (!calls.contains(line)) return false;
-      auto& message = messages[line];
-      if (message == nullptr) {
-        message = std::make_shared<size_t>(0);
-        ++owed_[line].messages;
-      }
-      ++owed_[line].calls;
-      ++*(asked->message = message);
+      ++owed_[line];
       together.push_back(asked);
       return true;
     });
@@ -395,7 +368,7 @@ class CallStream final : public LineStream {
   }
 
   bool MightWait() const {
-    if (haste_.stream != this || (waiting_.empty() && written_.empty() && following_.empty())) return false;
+    if (haste_.stream != this || (waiting_.empty() && outbox_.empty() && following_.empty())) return false;
     int64_t bytes = unanswered_bytes_;
     for (const AskedRef& asked : waiting_) bytes += std::ssize(asked->payload);
     return haste_.has_left |= bytes > haste_.unread_max;
@@ -411,14 +384,11 @@ class CallStream final : public LineStream {
     while (!ended_ && !MightWait()) {
       CallMessage message;
       const auto together = TakeReady();
-      std::vector<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written;
-      if (holders_ == 0 || written_bytes_ >= kHeldMax) {
-        written.swap(written_);
-        written_bytes_ = 0;
-      }
+      auto changes = std::exchange(outbox_, {});
       const auto following = std::exchange(following_, {});
-      if (together.empty() && written.empty() && following.empty()) break;
-      if (sent_.empty()) heard_ = Clock::now();
+      if (together.empty() && changes.empty() && following.empty()) break;
+      if (!changes.empty()) last_change_sent_ = changes.back().head.number;
+      if (sent_.empty() && changes_.empty()) heard_ = Clock::now();
       for (const AskedRef& asked : together) {
         asked->head.number = ++last_;
         sent_[last_] = asked;
@@ -437,11 +407,14 @@ class CallStream final : public LineStream {
       }
       for (const auto& [head, payload] : following) AppendCall(head, payload, &message.heads);
       bool sent = true;
-      for (auto& [head, payload] : written) {
+      for (auto& [head, rows, payload] : changes) {
+        if (rows != nullptr) sent = sent && EncodePayload(*rows, PoolForMessage(BytesOfBuffers(*rows))).Value(&payload).ok();
         if (message.full()) sent = sent && message.Write(writer.get()).ok();
-        AppendCall(head, std::move(payload), &message);
+        if (sent) AppendCall(head, std::move(payload), &message);
       }
       sent = sent && message.Write(writer.get()).ok();
+      changes.clear();
+      message = {};
       writer.reset();
       if (!sent) Cancel();
       lock->lock();
@@ -459,28 +432,6 @@ class CallStream final : public LineStream {
     return true;
   }
 
-  void CountOff(WriteLine* line, size_t messages) {
-    const auto first = line->unanswered.begin(), end = first + static_cast<int64_t>(std::min(messages, line->unanswered.size()));
-    unanswered_bytes_ -= std::accumulate(first, end, int64_t{0});
-    line->unanswered.erase(first, end);
-  }
-  void Forget(uint64_t line) {
-    if (auto found = lines_.extract(line)) CountOff(&found.mapped(), SIZE_MAX);
-  }
-  void TakeWritten(uint64_t line, const std::vector<uint64_t>& indexes, News* news) {
-    std::unique_lock lock(mutex_);
-    const auto found = lines_.find(line);
-    if (found == lines_.end()) return;
-    const auto pipeline = found->second.pipeline;
-    CountOff(&found->second, indexes.size());
-    lock.unlock();
-    if (pipeline->Hear(indexes)) {
-      pipeline->Send();
-    } else {
-      news->written.push_back(line);
-    }
-  }
-
   void TakeAnswer(const CallAnswer& answer, std::shared_ptr<arrow::Buffer> payload) {
     AskedRef asked;
     if (const std::lock_guard lock(mutex_); auto parked = parked_.extract(answer.number)) {
@@ -493,8 +444,7 @@ class CallStream final : public LineStream {
       unanswered_bytes_ -= std::ssize(asked->payload);
       NoteOwed();
       const auto owed = owed_.find(LineOf(asked->head));
-      --owed->second.calls;
-      if (--*asked->message == 0 && --owed->second.messages == 0) owed_.erase(owed);
+      if (--owed->second == 0) owed_.erase(owed);
     }
     bool good = answer.outcome != kElsewhere;
     if (good && asked->table != nullptr) {
@@ -533,21 +483,20 @@ class CallStream final : public LineStream {
   std::vector<std::pair<Call, std::string>> following_;     // fetches and parked calls that are not sent yet
   const Waking waking_ = std::make_shared<Waking::element_type>(0);
   std::atomic<int64_t> gathered_ = 0;            // calls that wait for these alone
-  std::unordered_map<uint64_t, UnderWay> owed_;  // by line
-  std::unordered_map<uint64_t, WriteLine> lines_;
+  std::unordered_map<uint64_t, size_t> owed_;    // reads in flight, by line
   std::vector<CallerRef> answered_;              // They do not know it yet.
   std::vector<AskedRef> told_;                   // answered to somebody who does not wait
-  std::vector<std::pair<Call, std::shared_ptr<arrow::Buffer>>> written_;  // not sent yet
-  int64_t written_bytes_ = 0;                                             // of these
+  std::vector<Change> outbox_;                   // not sent yet
+  std::unordered_map<uint64_t, int64_t> changes_;  // the bytes of those without an answer, by their numbers
+  std::atomic<uint64_t> last_change_sent_ = 0;
   std::atomic<int> holders_ = 0;
-  int64_t unanswered_bytes_ = 0;                  // of writes, and of calls that were sent: the node may not have read them
+  std::atomic<int64_t> unanswered_bytes_ = 0;     // of changes, and of calls that were sent: the node may not have read them
   std::atomic<Clock::time_point> heard_{};        // when an answer came last, or the first that is owed was asked for
   std::atomic<Owed> owed_now_ = Owed::kNothing;
   uint64_t last_ = 0;
   bool sending_ = false, ended_ = false;
 };
 
-inline std::shared_ptr<LineStream> LinesOf(const std::shared_ptr<CallStream>& calls) { return calls; }
 inline std::shared_ptr<CallStream> MakeCalls(const std::shared_ptr<arrow::ipc::RecordBatchWriter>& writer,
                                              std::shared_ptr<arrow::flight::MetadataRecordBatchReader> reader) {
   return std::make_shared<CallStream>(std::static_pointer_cast<arrow::flight::MetadataRecordBatchWriter>(writer), std::move(reader));

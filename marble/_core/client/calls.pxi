@@ -16,7 +16,7 @@ cdef extern from "client/call_stream.hpp" namespace "marble" nogil:
         shared_ptr[CSchema] rows
 
     cdef cppclass CCall "marble::Call":
-        uint64_t session, sequence, begins, local
+        uint64_t number, session, sequence, begins, local, queue
         uint32_t group, table, kind
 
     cdef cppclass CCallAnswer "marble::CallAnswer":
@@ -24,8 +24,8 @@ cdef extern from "client/call_stream.hpp" namespace "marble" nogil:
         int64_t value
         uint32_t outcome
 
-    const uint32_t kDone, kFailed, kTooMany, kAllRows, kScan, kDefinition, kIndexScan, kAwaitLease, kElsewhere
-    const uint64_t kFetchBit
+    const uint32_t kDone, kFailed, kTooMany, kAllRows, kScan, kDefinition, kIndexScan, kAwaitLease, kElsewhere, kWrite
+    const uint64_t kFetchBit, kChangeBit
 
     CCall NoCall "marble::Call"()
     CResult[shared_ptr[CRecordBatch]] DecodePayload(shared_ptr[CBuffer] payload, const shared_ptr[CSchema]& schema)
@@ -39,16 +39,10 @@ cdef extern from "client/call_stream.hpp" namespace "marble" nogil:
         shared_ptr[CRecordBatch] rows
         CSource source
 
-    cdef cppclass CPartAnswer "marble::PartAnswer":
-        uint64_t line, index
-
-    const uint64_t kRefused
-
     cdef cppclass CNews "marble::CallStream::News":
         vector[shared_ptr[CAsked]] asked
-        vector[uint64_t] written
-        vector[CPartAnswer] ended
-        vector[pair[CCallAnswer, shared_ptr[CBuffer]]] fetched
+        vector[pair[CCallAnswer, shared_ptr[CBuffer]]] changed, fetched
+        CStatus broken
         cbool empty()
 
     cdef cppclass CCallStream "marble::CallStream":
@@ -56,12 +50,13 @@ cdef extern from "client/call_stream.hpp" namespace "marble" nogil:
         void GetEach(const shared_ptr[CCallTable]& table, const vector[string]& keys, uint64_t ticket)
         shared_ptr[CAsked] GetMany(const shared_ptr[CCallTable]& table, const CKeyColumn& keys, shared_ptr[CCaller] caller, uint64_t ticket)
         shared_ptr[CAsked] Ask(const CCall& head, string payload, shared_ptr[CCaller] caller)
-        cbool GatherChange(const CCall& head, const string& payload, uint64_t ticket)
         void Post(const CCall& head, const string& payload, uint64_t ticket)
         void Park(const CCall& head, const string& payload, uint64_t ticket)
         void Fetch(uint64_t number, uint32_t group, string payload)
         void CancelFetch(uint64_t number)
-        void SetLine(uint64_t line, shared_ptr[CPipeline] pipeline)
+        cbool PostChange(const CCall& head, shared_ptr[CRecordBatch] rows, shared_ptr[CBuffer] payload)
+        uint64_t last_change_sent()
+        int64_t unanswered_bytes()
         shared_ptr[CCaller] NewCaller(double patience_s)
         cbool MaySend()
         void Send()
@@ -75,7 +70,6 @@ cdef extern from "client/call_stream.hpp" namespace "marble" nogil:
         void LetGo()
         double silent_s()
 
-    shared_ptr[CLineStream] LinesOf(const shared_ptr[CCallStream]& calls)
     shared_ptr[CCallStream] MakeCalls(const shared_ptr[CStreamWriter]& writer, const shared_ptr[CStreamReader]& reader)
 
 
@@ -171,31 +165,23 @@ cdef object _scanned(const CAsked* asked, schema):
     return (wrap_batch(rows.ValueOrDie()), asked.answer.index) if rows.status().ok() else False
 
 
-cdef object _changed(const CAsked* asked):
-    """The index and the value of a change; None if it is to be sent in another way. Null: it has no answer."""
-    cdef int state = 0 if asked == NULL else asked.state
-    if state == -1:
+cdef object refusal_of(const CCallAnswer& answer, const shared_ptr[CBuffer]& payload):
+    """The error that `answer` says; None if the call was done."""
+    if answer.outcome == kDone:
         return None
-    if state != 1:
-        raise OutcomeUnknownError("the connection broke, or the node does not answer")
-    if asked.answer.outcome == kFailed:
-        error = decode_ack(copy_of(asked.said.get()[0]).rstrip(b"\0")).error()
-        if isinstance(error, (ForbiddenError, UnauthenticatedError)):
-            return None  # The stream has the token or certificate with which it began, and the client may have another by now.
-        raise error
-    return asked.answer.index, asked.answer.value
+    if answer.outcome == kFailed:
+        return decode_ack(copy_of(payload.get()[0]).rstrip(b"\0")).error()
+    return Resend("an earlier write of its stream was refused: nothing was written; retry")
 
 
-cdef int _tell_changed(future, const CAsked* asked) except -1:
-    try:
-        done = _changed(asked)
-    except MarbleError as error:
+cdef int tell_lease(future, const CAsked* asked) except -1:
+    """Ends a wait for a lease. Null: it has no answer."""
+    if asked == NULL or asked.state != 1:
+        future.set_exception(OutcomeUnknownError("the connection broke, or the node does not answer"))
+    elif (error := refusal_of(asked.answer, asked.said)) is not None:
         future.set_exception(error)
-        return 0
-    if done is None:
-        future.set_exception(UnavailableError("the node takes this change only by a call of its own"))
     else:
-        future.set_result(done[0])
+        future.set_result(asked.answer.index)
     return 0
 
 
@@ -205,15 +191,16 @@ cdef class CallStream:
 
     cdef shared_ptr[CCallStream] core
     cdef dict _futures
-    cdef dict _lines  # Of plain writes: the pipelines, by their numbers.
+    cdef dict _entries  # Of write queues, by the numbers of their calls.
+    cdef object _failures
     cdef dict _fetches  # The callbacks of fetches of changes, by the numbers of their calls.
-    cdef uint64_t _latest, _latest_line
+    cdef uint64_t _latest
     cdef bint _has_sender
     cdef readonly bint ended
 
-    def __cinit__(self, _CRecordBatchWriter writer not None, _MetadataRecordBatchReader reader not None):
+    def __cinit__(self, _CRecordBatchWriter writer not None, _MetadataRecordBatchReader reader not None, failures):
         self.core = MakeCalls(writer.writer, reader.reader)
-        self._futures, self._lines, self._fetches = {}, {}, {}
+        self._futures, self._entries, self._fetches, self._failures = {}, {}, {}, failures
 
     def get_row(self, CallTable table not None, tuple key not None, double patience_s):
         cdef string encoded
@@ -267,7 +254,7 @@ cdef class CallStream:
 
     def scan_async(self, CallTable table not None, string payload, cbool by_index, schema):
         cdef CCall head = table.scan_head(by_index)
-        future = ClientFuture()
+        future = LazyFuture()
         cdef uint64_t ticket = self._ticket(future, table, schema)
         if ticket == 0:
             return None
@@ -285,31 +272,10 @@ cdef class CallStream:
             return None
         return copy_of(asked.get().said.get()[0]).rstrip(b"\0")
 
-    def change(self, uint32_t kind, uint32_t group, uint64_t session, uint64_t sequence, payload, cbool first, double patience_s):
-        cdef CCall head = NoCall()
-        head.kind, head.group, head.session, head.sequence, head.begins = kind, group, session, sequence, first
-        cdef shared_ptr[CAsked] asked = self._ask(head, copy_of(unwrap_buffer(payload).ValueOrDie().get()[0]), patience_s)
-        return _changed(asked.get())
-
-    def change_async(self, uint32_t kind, uint32_t group, uint64_t session, uint64_t sequence, payload):
-        cdef CCall head = NoCall()
-        head.kind, head.group, head.session, head.sequence, head.begins = kind, group, session, sequence, True
-        cdef string body = copy_of(unwrap_buffer(payload).ValueOrDie().get()[0])
-        future = ClientFuture()
-        cdef uint64_t ticket = self._ticket(future, None)
-        if ticket == 0:
-            return None
-        if not self.core.get().GatherChange(head, body, ticket):
-            self.core.get().Hurry(unread_bytes_max())
-            with nogil:
-                self.core.get().Post(head, body, ticket)
-            self._hand_over()
-        return future
-
     def await_lease(self, uint32_t group, string payload):
         cdef CCall head = NoCall()
         head.kind, head.group = kAwaitLease, group
-        future = ClientFuture()
+        future = LazyFuture()
         cdef uint64_t ticket = self._ticket(future, None)
         if ticket == 0:
             return None
@@ -344,7 +310,7 @@ cdef class CallStream:
                 rows[at] = None
         if encoded.empty():
             return None
-        future = ClientFuture()
+        future = LazyFuture()
         cdef uint64_t ticket = self._ticket(future, table, rows)
         if ticket == 0:
             return None
@@ -356,7 +322,7 @@ cdef class CallStream:
 
     def get_many_async(self, CallTable table not None, keys):
         cdef shared_ptr[CKeyColumn] encoded = table.encode(keys)
-        future = ClientFuture()
+        future = LazyFuture()
         cdef uint64_t ticket = self._ticket(future, table)
         if ticket == 0:
             return None
@@ -367,7 +333,7 @@ cdef class CallStream:
         return future
 
     cdef uint64_t _ticket(self, future, CallTable table, rows=None) except? 0:
-        """Under which `future` is told of a read of `table`, or without one of a change; 0 if this has ended.
+        """Under which `future` is told of a read of `table`, or without one of a lease; 0 if this has ended.
 
         `rows`: see `CallTable.fill`; of a scan their schema.
         """
@@ -381,25 +347,6 @@ cdef class CallStream:
             return 0
         return ticket
 
-    def attach(self, Pipeline pipeline not None, uint32_t kind, uint32_t group, uint32_t table, uint64_t session, uint64_t sequence, int64_t gather_max):
-        if self.ended:
-            return False
-        self._latest_line += 1
-        self._lines[self._latest_line] = pipeline
-        pipeline.shared, pipeline.line = self, self._latest_line
-        with nogil:
-            self.core.get().SetLine(pipeline.line, pipeline.core)
-            pipeline.core.get().AttachTo(LinesOf(self.core), pipeline.line, kind, group, table, session, sequence, gather_max)
-        if self.ended:
-            # Perhaps before this was attached.
-            pipeline.end_line(False)
-        return True
-
-    def leave(self, uint64_t line):
-        self._lines.pop(line, None)
-        with nogil:
-            self.core.get().SetLine(line, shared_ptr[CPipeline]())
-
     def hold(self):
         self.core.get().Hold()
 
@@ -407,13 +354,6 @@ cdef class CallStream:
         self.core.get().Hurry(unread_bytes_max())
         with nogil:
             self.core.get().Release()
-        self._hand_over()
-
-    def _take_from(self, Pipeline pipeline not None):
-        """Send what `pipeline` has."""
-        self.core.get().Hurry(unread_bytes_max())
-        with nogil:
-            pipeline.core.get().Send()
         self._hand_over()
 
     cdef int _hand_over(self) except -1:
@@ -436,15 +376,10 @@ cdef class CallStream:
         for fetched in news.fetched:
             if (callback := self._fetches.get(fetched.first.number)) is not None:
                 callback(fetched.first.number, fetched.first.outcome, fetched.first.index, wrap_buffer(fetched.second))
-        if not (news.written.empty() and news.ended.empty()):
-            self.core.get().Hold()
-            try:
-                self._tell_lines(news)
-            finally:
-                with nogil:
-                    self.core.get().Release()
+        if not news.changed.empty():
+            self._answer_entries(news)
         if news.empty():
-            self.end()
+            self.end(error_of(news.broken))
         return not self.ended
 
     cdef int _tell(self, const vector[shared_ptr[CAsked]]& told) except -1:
@@ -456,7 +391,7 @@ cdef class CallStream:
             for k in range(asked.tickets.size()):
                 future, table, rows = self._futures.pop(asked.tickets[k].first)
                 if table is None:
-                    _tell_changed(future, asked)
+                    tell_lease(future, asked)
                 elif asked.state <= 0:
                     future.set_result(False)
                 elif asked.head.kind == kScan or asked.head.kind == kIndexScan:
@@ -465,28 +400,31 @@ cdef class CallStream:
                     future.set_result(table.row(asked[0], kAllRows) if rows is None else table.fill(rows, asked[0], asked.tickets[k].second))
         return 0
 
-    cdef int _tell_lines(self, CNews& news) except -1:
-        cdef Pipeline pipeline
-        for line in news.written:
-            if (pipeline := self._lines.get(line)) is not None:
-                pipeline.tell()
-        for end in news.ended:
-            if (pipeline := self._lines.pop(end.line, None)) is not None:
-                pipeline.end_line(end.index == kRefused)
+    cdef int _answer_entries(self, CNews& news) except -1:
+        answered = []
+        for changed in news.changed:
+            error = refusal_of(changed.first, changed.second)
+            if (entry := self._entries.pop(changed.first.number, None)) is not None:
+                answered.append(entry)
+                entry.answer(changed.first.index, changed.first.value, error and self._failures.refused(self, error))
+        flush_answered(answered)
         return 0
 
-    def end(self):
+    def end(self, broken=None):
         self.ended = True
         with nogil:
             self.core.get().End()
-        lines, self._lines = self._lines, {}
-        for pipeline in lines.values():
-            (<Pipeline>pipeline).end_line(False)
+        entries, self._entries = self._entries, {}
+        sent = [entry for number, entry in entries.items() if number <= self.core.get().last_change_sent()]
+        errors = self._failures.lost(sent, broken) + [Resend("the connection broke")] * (len(entries) - len(sent))
+        for entry, error in zip(entries.values(), errors):
+            entry.answer(None, 0, error)
+        flush_answered(entries.values())
         # Also who asked after the last answer was heard.
         futures, self._futures = self._futures, {}
         for future, table, _ in futures.values():
             if table is None:
-                _tell_changed(future, NULL)
+                tell_lease(future, NULL)
             else:
                 future.set_result(False)
         while self._fetches:
@@ -504,3 +442,40 @@ cdef class CallStream:
     @property
     def silent_s(self):
         return self.core.get().silent_s()
+
+    @property
+    def unanswered_bytes(self):
+        return self.core.get().unanswered_bytes()
+
+
+@cython.final
+cdef class RemoteLink:
+    cdef readonly CallStream stream
+    cdef uint32_t group
+    cdef uint64_t queue
+    cdef bint begun
+
+    def __cinit__(self, CallStream stream not None, uint32_t group, bint ordered):
+        stream._latest += 1
+        self.stream, self.group, self.queue = stream, group, stream._latest if ordered else 0
+
+    def send(self, entry, uint32_t kind, uint32_t table_id, uint64_t session, uint64_t sequence, data):
+        cdef CCall head = NoCall()
+        cdef shared_ptr[CRecordBatch] rows
+        cdef shared_ptr[CBuffer] payload
+        if kind == kWrite or kind == kDelete:
+            rows, head.table = unwrap_batch(data).ValueOrDie(), table_id
+        else:
+            payload = unwrap_buffer(data).ValueOrDie()
+        self.stream._latest += 1
+        head.number, head.kind, head.group = kChangeBit | self.stream._latest, kind, self.group
+        head.session, head.sequence, head.queue, head.begins = session, sequence, self.queue, not self.begun
+        if self.stream.ended or not self.stream.core.get().PostChange(head, rows, payload):
+            return Resend("the connection broke")
+        self.stream._entries[head.number], self.begun = entry, True
+
+    def flush(self, int mode):
+        self.stream.core.get().Hurry(UNREAD_BYTES_MAX if mode == kNeverBlocks else unread_bytes_max())
+        with nogil:
+            self.stream.core.get().Send()
+        self.stream._hand_over()

@@ -26,9 +26,9 @@ struct Call {
   uint32_t group, table;
   uint32_t kind;
   uint32_t bytes;     // of the payload, a whole number of 8
-  uint64_t begins;    // 1: the first write of its line, or a change that comes for the first time
+  uint64_t begins;    // 1: the first write of its line, or the first change of its queue
   uint64_t local;     // 1: a read of what the replica has, whoever leads
-  uint64_t zeros;     // for what is to come
+  uint64_t queue;     // Changes of one group with the same id here take effect in order. 0: none.
 };
 struct CallAnswer {
   uint64_t number = 0;

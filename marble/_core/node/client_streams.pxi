@@ -62,7 +62,7 @@ REFUSED, UNKNOWN = LINE_REFUSED, LINE_UNKNOWN
 
 
 cdef void on_write(void* self, const CCall& call, const shared_ptr[CBuffer]& payload) noexcept nogil:
-    if call.kind == kWrite or call.kind == kDelete:
+    if (call.kind == kWrite or call.kind == kDelete) and not call.queue:
         (<ClientCalls>self).writes.take_rows(call, shared_ptr[CRecordBatch](), payload)
     else:
         (<ClientCalls>self).writes.take_call(call, payload)

@@ -1,12 +1,12 @@
 """The writes of one client's stream, in the two forms of docs/reference/flight.md.
 
-A call (a transaction or a lease request) gets its own answer. Row writes and deletes come in ordered streams, called
-lines: each write is acknowledged in order, and the line ends with one last answer when a write fails.
+A call gets its own answer. Calls that name the same queue take effect in order. Row writes and deletes without a queue
+come in lines: each write is acknowledged in order, and the line ends with one last answer when a write fails.
 
 Thread safety: one thread takes requests, and one takes answers.
 
 Invariants:
-1. After a write of a line was refused before the log, no later one of that line enters the log.
+1. After a write of a queue or line was refused before the log, no later one of it enters the log.
 2. A line ends as refused only if no write without an acknowledgement had any effect.
 3. A line takes only writes with the group, table and kind of its first one, for which the rights were checked.
 """
@@ -14,11 +14,11 @@ Invariants:
 cdef extern from "node/client_calls.hpp" namespace "marble" nogil:
     const uint64_t LINE_REFUSED "marble::kRefused"
     const uint64_t LINE_UNKNOWN "marble::kUnknown"
-    const uint32_t kDone, kFailed, ANSWER_WRITTEN "marble::kWritten", kAwaitLease, kLeases
+    const uint32_t kDone, kElsewhere, kFailed, ANSWER_WRITTEN "marble::kWritten", kAwaitLease, kLeases
     const int64_t kPayloadAlignment
 
     cdef cppclass CCall "marble::Call":
-        uint64_t number, session, sequence, begins
+        uint64_t number, session, sequence, begins, queue
         uint32_t group, table, kind
 
     cdef cppclass CCallAnswer "marble::CallAnswer":
@@ -36,20 +36,32 @@ cdef extern from "node/client_calls.hpp" namespace "marble" nogil:
     CResult[shared_ptr[CBuffer]] CopyAligned(const CBuffer& payload)
 
 
-cdef cppclass Line:
-    PyObject* replicator  # NULL if it is not to be written to here.
-    uint32_t group, table_id, kind
+cdef cppclass Target:  # A table that the client may write into, or delete from.
+    PyObject* replicator
+    uint64_t catalog_version
     CPlainTable table
+
+
+cdef cppclass Queue:
+    uint64_t id, term
     shared_ptr[WriteOrder] order
-    uint64_t catalog_version, term, submitted, acknowledged, pending
+
+
+cdef cppclass Line:
+    uint32_t group, table_id, kind
+    shared_ptr[WriteOrder] order
+    uint64_t term, submitted, acknowledged, pending
     bint failed, unknown
 
 
+ctypedef pair[uint32_t, uint64_t] TableKey
 ctypedef pair[uint64_t, uint64_t] LineAnswer
 
 # Writing less takes hardly longer than waking the sync thread. Above it, the next message is read during the sync.
 cdef int64_t SYNC_THREAD_BYTES_MIN = 64 << 10
 cdef size_t RIGHTS_MAX = 4096
+# A term that no leader has, so that the engine refuses the write and names the leader.
+cdef uint64_t NO_TERM = INT64_MAX
 cdef int64_t LEASE_BYTES_MAX = 64 << 10
 
 
@@ -63,7 +75,9 @@ cdef class ClientWrites:
     # The reading thread's.
     cdef Groups touched
     cdef int64_t touched_bytes
-    cdef map[pair[uint32_t, uint64_t], PyObject*] rights  # By group, and by table and access.
+    cdef map[TableKey, PyObject*] rights  # By group, and by table and access.
+    cdef map[TableKey, Target] targets  # By group, and by table and kind.
+    cdef map[uint32_t, Queue] queues  # The present one of each group, until it has a refusal.
     cdef uint64_t checked_line
 
     cdef cython.pymutex lock
@@ -102,51 +116,112 @@ cdef class ClientWrites:
     # Calls.
 
     cdef void take_call(self, const CCall& call, const shared_ptr[CBuffer]& payload) noexcept nogil:
-        cdef CResult[shared_ptr[CBuffer]] aligned = CopyAligned(payload.get()[0])
         cdef Request request
+        cdef Queue* queue = self.find_queue(call) if call.queue else NULL
+        if call.queue and queue == NULL:
+            self.refuse_call(call.number, kElsewhere, string())
+            return
+        cdef PyObject* group = self.check_call(call, payload, &request.entry)
+        if group == NULL:
+            if queue != NULL:
+                self.queues.erase(call.group)
+            return
+        if queue != NULL:
+            # Writes in flight together must share a term, or an earlier one could be lost and a later one applied.
+            queue.term = queue.term or leading_term(<Replicator>group) or NO_TERM
+            request.term, request.order = queue.term, queue.order
+        with self.lock:
+            self.pending += 1
+        self.submit(group, call, &request)
+
+    cdef Queue* find_queue(self, const CCall& call) noexcept nogil:
+        """NULL if it has had a refusal."""
+        cdef Queue* queue
+        if call.begins != 1 and not self.queues.count(call.group):
+            return NULL
+        queue = &self.queues[call.group]
+        if call.begins == 1:
+            queue.id, queue.term, queue.order = call.queue, 0, make_shared[WriteOrder]()
+        return queue if queue.id == call.queue else NULL
+
+    cdef PyObject* check_call(self, const CCall& call, const shared_ptr[CBuffer]& payload, ProposalData* entry) noexcept nogil:
+        """Makes the `entry` of a call, and returns its group. NULL: the call was refused."""
+        cdef PyObject* group = NULL
+        cdef vector[uint64_t] needed
+        cdef bint has_rows = call.kind == kWrite or call.kind == kDelete
+        if has_rows and (group := self.check_rows(call, shared_ptr[CRecordBatch](), payload, entry)) != NULL:
+            return group
+        cdef CResult[shared_ptr[CBuffer]] aligned = CopyAligned(payload.get()[0])
         if not aligned.ok():
             self.host.fail(aligned.status())
-            return
-        request.entry.kind, request.entry.payload = call.kind, aligned.ValueOrDie()
-        cdef vector[uint64_t] needed = rights_needed(request.entry, self.entry_bytes_max)
-        cdef PyObject* group = NULL
+            return NULL
+        entry.kind, entry.table, entry.payload = call.kind, call.table if has_rows else 0, aligned.ValueOrDie()
+        if not has_rows:
+            needed = rights_needed(entry[0], self.entry_bytes_max)
         for right in needed:
-            if not self.rights.count(pair[uint32_t, uint64_t](call.group, right)):
-                group = NULL
-                break
-            group = self.rights[pair[uint32_t, uint64_t](call.group, right)]
-        if group == NULL:
-            group = self.authorize(call, &request.entry, needed)
-        if group != NULL:
-            with self.lock:
-                self.pending += 1
-            self.submit(group, call, &request)
+            if not self.rights.count(TableKey(call.group, right)):
+                return self.authorize(call, entry, needed)
+            group = self.rights[TableKey(call.group, right)]
+        return group if group != NULL else self.authorize(call, entry, needed)
 
     cdef PyObject* authorize(self, const CCall& call, ProposalData* entry, const vector[uint64_t]& needed) noexcept with gil:
-        """Lets Python check a call, and remembers the rights that this has proved. NULL: the call was refused."""
-        cdef CCallAnswer refusal
-        cdef string why
+        """Lets Python check a call and word its refusal, and remembers the rights that this has proved."""
         cdef size_t k
         try:
-            replicator, payload = self.owner.check_call(call.kind, call.group, wrap_buffer(entry.payload))
-            entry.payload = Proposal(call.kind, 0, payload).value.payload
+            replicator, payload = self.owner.check_call(call.kind, call.group, entry.table, wrap_buffer(entry.payload))
+            entry.payload = Proposal(call.kind, entry.table, payload).value.payload
         except Exception as error:
-            refusal.number, refusal.outcome, why = call.number, kFailed, self.owner.explain(error)
-            with self.lock:
-                AppendCall(refusal, string_view(why.data(), why.size()), &self.call_answers)
-            self.mailbox.get().bell.get().Ring()
+            self.refuse_call(call.number, kFailed, self.owner.explain(error))
             return NULL
         if self.rights.size() >= RIGHTS_MAX:
             self.rights.clear()
         for k in range(needed.size()):
-            self.rights[pair[uint32_t, uint64_t](call.group, needed[k])] = <PyObject*>replicator
+            self.rights[TableKey(call.group, needed[k])] = <PyObject*>replicator
         return pointer_to(replicator)
+
+    cdef void refuse_call(self, uint64_t number, uint32_t outcome, string why) noexcept nogil:
+        cdef CCallAnswer refusal
+        refusal.number, refusal.outcome = number, outcome
+        with self.lock:
+            AppendCall(refusal, string_view(why.data(), why.size()), &self.call_answers)
+        self.mailbox.get().bell.get().Ring()
+
+    cdef PyObject* check_rows(
+        self, const CCall& call, shared_ptr[CRecordBatch] rows, const shared_ptr[CBuffer]& payload, ProposalData* entry
+    ) noexcept nogil:
+        """Makes the `entry` of a write or delete from its `rows` or their `payload`. Returns its group; NULL if it is invalid."""
+        cdef CResult[shared_ptr[CRecordBatch]] decoded
+        cdef TableKey key = TableKey(call.group, 2 * <uint64_t>call.table + (call.kind == kDelete))
+        cdef Target* target = &self.targets[key] if self.targets.count(key) else NULL
+        if target == NULL or target.catalog_version != (<Replicator>target.replicator).catalog_version:
+            target = self.look_up_target(call, key)
+        if target == NULL:
+            return NULL
+        if rows.get() == NULL:
+            decoded = DecodePayload(payload, target.table.schema)
+            if not decoded.ok():
+                return NULL
+            rows = decoded.ValueOrDie()
+        return target.replicator if EncodeRows(target.table, rows, self.entry_bytes_max, entry) else NULL
+
+    cdef Target* look_up_target(self, const CCall& call, TableKey key) noexcept with gil:
+        self.targets.erase(key)
+        if (found := self.owner.find_target(call.group, call.table, call.kind)) is None:
+            return NULL
+        if self.targets.size() >= RIGHTS_MAX:
+            self.targets.clear()
+        cdef Target* target = &self.targets[key]
+        replicator, target.catalog_version, table = found
+        target.replicator, target.table = pointer_to(replicator), (<PlainTable?>table).core
+        return target
 
     cdef void answer_call(self, const Reply& reply, string* answers) noexcept nogil:
         cdef CCallAnswer answer
         cdef string why
         answer.number, answer.index, answer.value, answer.outcome = reply.tag, reply.index, reply.value, kDone
-        if reply.status != ReplyStatus.kApplied:
+        if reply.status == ReplyStatus.kOutOfOrder:
+            answer.outcome = kElsewhere
+        elif reply.status != ReplyStatus.kApplied:
             answer.outcome = kFailed
             with gil:
                 why = self.owner.explain(error_of(reply))
@@ -158,36 +233,23 @@ cdef class ClientWrites:
         """Takes the next write of the line ``call.number``: its `rows`, or their `payload`."""
         cdef shared_ptr[Line] kept = self.find_line(call)
         cdef Line* line = kept.get()
-        cdef CResult[shared_ptr[CRecordBatch]] decoded
-        cdef RowChange change
         cdef Request request
         if line == NULL:
             return
-        if line.replicator != NULL and line.catalog_version != (<Replicator>line.replicator).catalog_version:
-            with gil:
-                self.look_up_table(line)
-        cdef bint valid = line.replicator != NULL and call.group == line.group and call.table == line.table_id
-        valid = valid and call.kind == line.kind
-        change.table, change.rows = &line.table, rows
-        if valid and rows.get() == NULL:
-            decoded = DecodePayload(payload, line.table.schema)
-            valid = decoded.ok()
-            if valid:
-                change.rows = decoded.ValueOrDie()
-        valid = valid and EncodeRowChange(change, self.entry_bytes_max, &request.entry)
-        cdef uint64_t term = leading_term(<Replicator>line.replicator) if valid else 0
+        cdef bint same = call.group == line.group and call.table == line.table_id and call.kind == line.kind
+        cdef PyObject* group = self.check_rows(call, rows, payload, &request.entry) if same else NULL
+        cdef uint64_t term = 0 if group == NULL else leading_term(<Replicator>group)
         with self.lock:
             if not term or line.failed:
                 self.fail_line(call.number, line)
                 return
-            # Writes in flight together must share a term, or an earlier one could be lost and a later one applied.
             if not line.pending:
                 line.term = term
             line.submitted += 1
             line.pending += 1
             self.pending += 1
             request.term, request.order, request.ordinal = line.term, line.order, line.submitted
-        self.submit(line.replicator, call, &request)
+        self.submit(group, call, &request)
 
     cdef shared_ptr[Line] find_line(self, const CCall& call) noexcept nogil:
         """Null if the line has ended."""
@@ -209,18 +271,9 @@ cdef class ClientWrites:
         line.group, line.table_id, line.kind, line.order = call.group, call.table, call.kind, make_shared[WriteOrder]()
         line.failed = line.unknown = False
         line.term = line.submitted = line.acknowledged = line.pending = 0
-        self.look_up_table(line)
         with self.lock:
             self.lines[call.number] = kept
         return kept
-
-    cdef int look_up_table(self, Line* line) except -1:
-        line.replicator = NULL
-        if (found := self.owner.open_line(line.group, line.table_id, line.kind)) is not None:
-            replicator, line.catalog_version, table = found
-            line.replicator = pointer_to(replicator)
-            line.table = (<PlainTable?>table).core
-        return 0
 
     cdef int end_next_line_if_unusable(self) except -1:
         cdef shared_ptr[Line] line
@@ -232,7 +285,7 @@ cdef class ClientWrites:
             if following == self.lines.end():
                 following = self.lines.begin()
             self.checked_line, line = cython.operator.dereference(following).first, cython.operator.dereference(following).second
-        if self.owner.open_line(line.get().group, line.get().table_id, line.get().kind) is None:
+        if self.owner.find_target(line.get().group, line.get().table_id, line.get().kind) is None:
             with self.lock:
                 self.fail_line(self.checked_line, line.get())
         return 0
@@ -253,7 +306,7 @@ cdef class ClientWrites:
             self.line_answers.push_back(LineAnswer(reply.tag, reply.index))
         else:
             # Answers go by order, so a success after a failure cannot be told. Resent, each write gets its first result.
-            line.unknown |= reply.status not in (ReplyStatus.kRefused, ReplyStatus.kOvertaken)
+            line.unknown |= reply.status not in (ReplyStatus.kRefused, ReplyStatus.kOvertaken, ReplyStatus.kOutOfOrder)
             line.failed = True
             line.order.get().Refuse()
         if line.failed:

@@ -52,12 +52,8 @@ cdef extern from "raft/frame_appender.hpp" namespace "marble" nogil:
 cdef extern from "node/row_entries.hpp" namespace "marble" nogil:
     const uint8_t kWrite, kDelete
 
-    cdef cppclass RowChange:
-        const CPlainTable* table
-        shared_ptr[CRecordBatch] rows
-
-    cbool EncodeRowChange(const RowChange& change, int64_t bytes_max, ProposalData* entry)
-    cbool EncodeRowChanges(const vector[RowChange]& changes, int64_t bytes_max, ProposalData* entry)
+    int64_t BytesOfBuffers(const CRecordBatch& rows)
+    cbool EncodeRows(const CPlainTable& table, const shared_ptr[CRecordBatch]& rows, int64_t bytes_max, ProposalData* entry)
 
 
 cdef extern from "node/mailbox.hpp" namespace "marble" nogil:
@@ -77,7 +73,7 @@ cdef extern from "node/mailbox.hpp" namespace "marble" nogil:
     double SteadySeconds()
 
     cdef enum class ReplyStatus(uint8_t):
-        kApplied, kRefused, kOvertaken, kSkipped, kTimedOut, kDeposed, kStopped
+        kApplied, kRefused, kOvertaken, kOutOfOrder, kSkipped, kTimedOut, kDeposed, kStopped
 
     cdef cppclass Reply:
         ReplyStatus status
@@ -92,6 +88,7 @@ cdef extern from "node/mailbox.hpp" namespace "marble" nogil:
         cbool Wait()
         cbool late()
         void Leave()
+        void Attend(cbool on)
         vector[Reply] Take()
         size_t size()
         void Charge(int64_t nbytes)

@@ -31,6 +31,7 @@ enum class ReplyStatus : uint8_t {
   kApplied,    // A read: confirmed, and its index is applied.
   kRefused,    // It had no effect; `error` says why.
   kOvertaken,  // It had no effect: another leader's entry took its place.
+  kOutOfOrder,  // It had no effect: an earlier write of its stream was refused.
   kSkipped,    // This and the following leave the outcome unknown. A snapshot replaced the entry.
   kTimedOut,
   kDeposed,
@@ -54,8 +55,7 @@ class Mailbox {
 
   // Makes the calling thread the one that `Wait`s, for `count` replies.
   void Expect(size_t count, double timeout_s) {
-    static const Waking waking = std::make_shared<Waking::element_type>(0);
-    caller_ = std::make_shared<Caller>(waking, timeout_s);
+    caller_ = NewCaller(timeout_s);
     expected_ = count;
   }
   // True when all have arrived. Returns early on the main thread, so that it can handle signals. Call it without the GIL.
@@ -67,6 +67,9 @@ class Mailbox {
   // The waiting thread has the GIL again.
   void Leave() { caller_->Leave(); }
 
+  // While this is on, replies that the calling thread delivers ring no bell: it will take them itself.
+  void Attend(bool on) { attended_ = on ? this : nullptr; }
+
   void Deliver(Reply reply, int64_t request_bytes) {
     std::unique_lock lock(mutex_);
     replies_.push_back(std::move(reply));
@@ -74,7 +77,7 @@ class Mailbox {
     pending_bytes_ -= request_bytes;
     lock.unlock();
     room_.notify_one();
-    if (bell != nullptr) bell->Ring();
+    if (bell != nullptr && attended_ != this) bell->Ring();
     if (complete) Caller::Tell({caller_});
   }
   std::vector<Reply> Take() {
@@ -103,6 +106,7 @@ class Mailbox {
   static constexpr int64_t kPendingBytesMax = 64 << 20;
   static constexpr size_t kUnreadMax = 1 << 18;
 
+  static inline thread_local const Mailbox* attended_ = nullptr;
   std::mutex mutex_;
   std::condition_variable room_;
   std::vector<Reply> replies_;

@@ -35,6 +35,8 @@ cdef object error_of(const Reply& reply):
         return <object>ObjectOf(reply.error)
     if reply.status == ReplyStatus.kOvertaken:
         return UnavailableError("another leader took over before the write was replicated: nothing was written; retry")
+    if reply.status == ReplyStatus.kOutOfOrder:
+        return Resend("an earlier write of its stream was refused: nothing was written; retry")
     if reply.status == ReplyStatus.kSkipped:
         return OutcomeUnknownError(f"a snapshot has taken the place of {entry}: it may have been committed")
     if reply.status == ReplyStatus.kDeposed:
@@ -168,12 +170,15 @@ cdef class QueuedWrite:
         return self.request.term or None
 
     @property
-    def is_ordered(self):
-        return self.request.order.get() != NULL
+    def is_of_line(self):
+        return self.request.ordinal != 0
 
     @property
     def follows_refusal(self):
-        return self.is_ordered and self.request.order.get().IsRefused()
+        return self.request.order.get() != NULL and self.request.order.get().IsRefused()
+
+    def skip(self):
+        answer(&self.request, ReplyStatus.kOutOfOrder)
 
     def set_exception(self, error):
         refuse_request(&self.request, KeepObject(error))

@@ -33,10 +33,6 @@ class Caller {
  public:
   Caller(Waking waking, double patience_s) : waking_(std::move(waking)), patience_(patience_s) {}
 
-  // Of a write, whose pipeline guards these until it is answered.
-  enum class Write { kWaits, kDecided, kAbandoned } write = Write::kWaits;
-  uint64_t index = 0;  // 0: it failed
-
   // These have their answers, which stand where they will look.
   static void Tell(const std::vector<CallerRef>& callers) {
     if (callers.empty()) return;
@@ -152,5 +148,11 @@ class Caller {
   bool left_ = false;  // This and the next are guarded by the queue.
   Clock::time_point woken_;
 };
+
+// For a thread whose stream does not count who is waking.
+inline CallerRef NewCaller(double timeout_s) {
+  static const Waking waking = std::make_shared<Waking::element_type>(0);
+  return std::make_shared<Caller>(waking, timeout_s);
+}
 
 }  // namespace marble

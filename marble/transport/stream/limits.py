@@ -24,15 +24,8 @@ HASTY_S: Final = 0.5
 SILENCE_MAX_S: Final = 8.0
 """A stream that owes answers and gives none for so long is given up, and what it had goes to whoever leads then."""
 
-LATE_MAX_S: Final = 2.0
-"""So long after its deadline at most a write ends whose stream is busy with connecting to somebody who is not there."""
-
 PROBE_AFTER_S: Final = 1.0
 """Who owes an answer for so long is asked whether it is there, and again after so long."""
-
-ALONE_MIN_S: Final = 1.0
-ALONE_MAX_S: Final = 60.0
-"""For how long a partition has a stream of its own when one that it shared refused a write; doubling while that goes on."""
 
 SLOW_BYTES_PER_S: Final = 256 * 1024
 """What was written may take so long to arrive before its answer counts as owed: the question would wait behind it."""

@@ -29,6 +29,7 @@ from marble.model.partitioning import Division, Partitioning, check_division, ch
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name
 from marble.model.table_options import TableOptions, check_options
 from marble.transport.wire.json_values import Message, Positive, Unsigned, decode_json, encode_json
+from marble.types import EntryKind
 
 TICKET_BYTES_MAX: Final = 2 * 1024 * 1024
 """Names of `COLUMNS_MAX` columns, escaped, and two ends of a range of keys fit."""
@@ -43,6 +44,15 @@ UPSERT: Final = "upsert"
 DELETE: Final = "delete"
 UPSERT_PARTS: Final = "upsert_parts"
 """As `UPSERT`, by DoExchange into many partitions of a table in one stream; see ``marble/_core/net/replication/partition_writes.hpp``."""
+ACTIONS_OF: Final = {
+    EntryKind.TRANSACTION: "transaction",
+    EntryKind.CONDITIONAL: "transact_if",
+    EntryKind.ADJUSTMENT: "adjust",
+    EntryKind.JOINT: "take_step",
+    EntryKind.LEASE: "lease",
+}
+"""The actions that do the same as calls of these kinds."""
+
 CALLS: Final = (b"", b"calls")
 """The whole path of a stream of calls about any tables; see ``marble/_core/net/calls.hpp``."""
 CALLS_SCHEMA: Final = pa.schema([pa.field("bytes", pa.uint8(), nullable=False)])
