@@ -21,7 +21,7 @@ ORDERS = pa.schema([("id", pa.string()), ("item", pa.string())])
 
 
 class Order(BaseModel):
-    id: str  # the buyer chooses it, and repeats it after an error
+    id: str  # chosen by the buyer, and reused in retries
     item: str
 
 
@@ -32,7 +32,7 @@ class Shop(NamedTuple):
 
 
 def database() -> AbstractAsyncContextManager[marble.aio.Database]:
-    """A node in this worker; in a test MARBLE_URL is :memory:."""
+    """Run a node in this worker. Tests set MARBLE_URL to :memory:."""
     url = os.environ.get("MARBLE_URL")
     return marble.aio.connect(url) if url else marble.aio.serve(CLUSTER, "data")
 
@@ -67,7 +67,7 @@ async def fill(item: str, count: int, shop: InShop) -> None:
 
 @app.post("/orders")
 async def sell(order: Order, shop: InShop) -> Order:
-    """Take one from stock, once for each id."""
+    """Take one item from stock, once per order id."""
     try:
         async with shop.db.transaction() as t:
             t.write("orders", order.model_dump(), if_absent=True)
@@ -93,14 +93,14 @@ async def events(
     shop: InShop,
     last_event_id: Annotated[int | None, Header()] = None,
 ) -> StreamingResponse:
-    """Orders as they come. A browser that was cut off goes on where it was, or hears of the gap."""
+    """Stream new orders. A browser that reconnects resumes, or gets a `missed` event."""
 
     async def send() -> AsyncIterator[str]:
         async with shop.orders.changes(last_event_id, snapshot=bool(last_event_id)) as changes:
-            yield f"id: {changes.index}\n\n"  # also for who is cut off before the first order
+            yield f"id: {changes.index}\n\n"  # a position to resume from, before any order
             async for batch in changes:
                 if batch["_marble_operation"][0].as_py() == "delete_range":  # a snapshot begins
-                    yield "id:\nevent: missed\ndata:\n\n"  # without an id it goes on from now
+                    yield "id:\nevent: missed\ndata:\n\n"  # without an id, it resumes from now
                     return
                 sold = json.dumps(batch.select(ORDERS.names).to_pylist())
                 yield f"id: {changes.index}\ndata: {sold}\n\n"

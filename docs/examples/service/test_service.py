@@ -1,4 +1,4 @@
-"""The service as it is, with a database in memory."""
+"""Tests the service with an in-memory database."""
 
 from collections.abc import Iterator
 
@@ -16,7 +16,7 @@ def shop(monkeypatch: pytest.MonkeyPatch) -> Iterator[TestClient]:
 
 def test_the_last_pen_is_sold_once(shop: TestClient) -> None:
     shop.put("/stock/pen", params={"count": 1})
-    orders = [{"id": id_, "item": "pen"} for id_ in ("a", "a", "b")]  # the first comes twice
+    orders = [{"id": id_, "item": "pen"} for id_ in ("a", "a", "b")]  # the first is retried
     assert [shop.post("/orders", json=each).status_code for each in orders] == [200, 200, 409]
     assert shop.post("/orders", json={"id": "a", "item": "ink"}).status_code == 409
     assert shop.get("/report").json() == [{"item": "pen", "sold": 1}]
