@@ -3,7 +3,7 @@
 In the order of a page: a block that begins with ``# name.toml`` or ``# name.py`` becomes that file; other ``toml`` must be valid parts of
 a config; lines of ``sh`` are run, and must succeed; ``python`` is executed, and must print the ``text`` block behind it. A `marble serve`
 runs until all pages are done, and so does what a line that ends with ``&`` begins. Pages that are given together share it all, as one
-reader would who goes from one to the next.
+reader would who goes from one to the next. At the end of a page its Python runs a second time, and must print the same.
 """
 
 from __future__ import annotations
@@ -27,6 +27,9 @@ from marble.config import parse_config
 BLOCK: Final = re.compile(r"(?ms)^```(toml|sh|python|text)\n(.*?)^```$")
 
 MARBLE: Final = (sys.executable, "-P", "-m", "marble.commands.cli")
+
+RUN_ONCE: Final = ("embedding.md",)
+"""Pages whose Python cannot run twice yet."""
 
 PATIENCE_S: Final = 60.0
 """For a command that asks nodes which have just started."""
@@ -70,8 +73,8 @@ def run(line: str) -> None:
             raise AssertionError(f"{line}\n{done.stdout}{done.stderr}")
 
 
-def read(page: Path, ports: dict[str, str], nodes: dict[int, NodeProcess]) -> None:
-    """Do all that `page` shows."""
+def read(page: Path, ports: dict[str, str], nodes: dict[int, NodeProcess], *, only_python: bool = False) -> None:
+    """Run the examples of `page`."""
     text = page.read_text()
     for shown, free in ports.items():
         text = text.replace(shown, free)
@@ -82,6 +85,8 @@ def read(page: Path, ports: dict[str, str], nodes: dict[int, NodeProcess]) -> No
         if language == "text" and printed is not None and not text[end : block.start()].strip():
             assert printed == body, f"{page.name} shows\n{body}and it prints\n{printed}"
         printed, end = None, block.end()
+        if only_python and language != "python":
+            continue
         named = re.match(r"# (\S+\.(?:toml|py))\n", body)
         if named:
             Path(named[1]).write_text(body)
@@ -89,7 +94,7 @@ def read(page: Path, ports: dict[str, str], nodes: dict[int, NodeProcess]) -> No
             check_part(body)
         elif language == "sh":
             started = []
-            for line in body.splitlines():
+            for line in body.replace("\\\n", "").splitlines():
                 if line.startswith("marble serve"):
                     command = [*MARBLE, *line.split()[1:], "--exit-with-parent", str(os.getpid())]
                     started.append(NodeProcess(line, command, Path("nodes.log")))
@@ -118,11 +123,14 @@ def main(pages: list[str]) -> None:
         (commands / name).chmod(0o755)
     os.environ["PATH"] = f"{commands}:{os.environ['PATH']}"
     sys.path.insert(0, os.getcwd())
+    Path("docs").symlink_to(Path(__file__).resolve().parents[2] / "docs")
     nodes: dict[int, NodeProcess] = {}
     ports = free_ports()
     with Nodes(nodes):
         for page in pages:
             read(Path(page), ports, nodes)
+            if Path(page).name not in RUN_ONCE:
+                read(Path(page), ports, nodes, only_python=True)
 
 
 if __name__ == "__main__":

@@ -260,7 +260,6 @@ TABLES: Final[dict[str, Callable[[], str]]] = {
     "errors": errors,
     "limits": limits,
     "actions": actions,
-    "worker": lambda: program("worker/worker.py"),
     "service": lambda: program("service/service.py"),
     "test-service": lambda: program("service/test_service.py"),
 }

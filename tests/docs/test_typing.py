@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from docs.generated import PAGES
+from docs.generated import PAGES, ROOT
 
 CHECKERS = {
     "mypy": ("--python-executable", "mypy.ini", "[mypy]\nstrict = true\nignore_missing_imports = true\n"),
@@ -32,6 +32,7 @@ def test_examples_are_typed(checker: str, tmp_path: Path) -> None:
         for name, body in BLOCK.findall(page.read_text()):
             module = name or page.stem.replace("-", "_")
             found[module] = found.get(module, "") + body
+    found["worker"] = (ROOT / "docs/examples/worker/worker.py").read_text()
     assert {"tables", "worker", "service"} <= found.keys()
     if not find_spec("fastapi"):  # An environment from before it was among the tools for tests.
         found = {name: text for name, text in found.items() if "fastapi" not in text}

@@ -1,4 +1,4 @@
-"""Adds up sales by minute and city, in as many processes as you start.
+"""Totals sales by minute and city, exactly once, in any number of processes.
 
 ``python worker.py cluster.toml 1 sales`` runs node 1 and counts the rows of a table. With Kafka's
 brokers at the end, it counts the messages of a topic.
@@ -34,7 +34,7 @@ PASSING = (marble.ConditionError, marble.OutcomeUnknownError, marble.Unavailable
 
 
 def parse(value: bytes | None) -> Mapping[str, Any] | None:
-    """The sale in a message, or None. One bad message must not stop each worker in turn."""
+    """Return the sale in a message, or None. An invalid message must not crash the workers."""
     if value is None:  # a tombstone
         return None
     try:
@@ -45,13 +45,13 @@ def parse(value: bytes | None) -> Mapping[str, Any] | None:
         if type(cents) is not int or abs(cents) > 10**12:
             raise ValueError("cents is not an amount")
     except (ValueError, KeyError, TypeError, RecursionError) as error:
-        logging.warning("skipped a message that is no sale: %r: %r", value[:200], error)
+        logging.warning("skipped an invalid message: %r: %r", value[:200], error)
         return None
     return {"time": time_, "city": city, "cents": cents}
 
 
 class Totals:
-    """What is counted of each partition of the source, and how far that is read."""
+    """Stores the totals and the offset of each source partition."""
 
     def __init__(self, db: marble.Database) -> None:
         self.db = db
@@ -59,26 +59,26 @@ class Totals:
             "totals",
             TOTALS,
             key=["source", "minute", "city"],
-            merge=dict.fromkeys(SUMS, "sum"),  # a write adds to the row that is there
+            merge=dict.fromkeys(SUMS, "sum"),  # a write adds to the existing row
             partitions=16,
             exist_ok=True,
         )
         self.offsets = db.create_table(
             "offsets",
             OFFSETS,
-            key=["source", "topic_id"],  # a topic that is created again has new offsets
+            key=["source", "topic_id"],  # a recreated topic has new offsets
             together_with=self.totals,  # so that one transaction changes both
             exist_ok=True,
         )
 
     def lead(self, sources: Iterable[int]) -> None:
-        """Let the node in this process lead what is written here. It works without, too."""
+        """Request leadership of the partitions that this worker writes, as an optimization."""
         wanted = {self.totals.partition_of(source) for source in sources}
         with contextlib.suppress(marble.UnavailableError):
             self.db.partitions("totals", prefer=wanted)
 
     def offset(self, source: int, topic_id: str = "") -> int:
-        """From where on to read."""
+        """Return the offset to resume from."""
         row = self.offsets.get((source, topic_id))
         return 0 if row is None else int(row["offset"])
 
@@ -92,9 +92,9 @@ class Totals:
         topic_id: str = "",
     ) -> int:
         """Count the sales from `offset` to `end`, unless another worker has. Returns `end`."""
-        rows: dict[tuple[str, str], dict[str, Any]] = {}  # few, however many sales there are
+        rows: dict[tuple[str, str], dict[str, Any]] = {}  # aggregated, to keep the write small
         for sale in sales:
-            minute, city = (sale["time"] or "")[:16], sale["city"] or ""  # a key has no null
+            minute, city = (sale["time"] or "")[:16], sale["city"] or ""  # keys cannot be null
             empty = {"source": source, "minute": minute, "city": city, "sales": 0, "cents": 0}
             row, times = rows.setdefault((minute, city), empty), sale.get("sales", 1)
             row["sales"] += times
@@ -104,7 +104,7 @@ class Totals:
                 t.require(self.offsets, (source, topic_id), equals={"offset": offset})
             else:
                 t.require(self.offsets, (source, topic_id), absent=True)
-            if anew:  # these are all that there are
+            if anew:  # a snapshot replaces the totals
                 t.delete_range(self.totals, prefix=source)
             t.write(self.offsets, {"source": source, "topic_id": topic_id, "offset": end})
             t.write(self.totals, [*rows.values()])
@@ -121,14 +121,14 @@ def follow_topic(totals: Totals, topic: str, brokers: str) -> None:
         "group.id": "totals",
         "enable.auto.commit": False,
         "auto.offset.reset": "earliest",
-        "session.timeout.ms": 6000,  # so soon others take over
+        "session.timeout.ms": 6000,  # other workers take over after this
     }
     admin = AdminClient({"bootstrap.servers": brokers})
     offsets: dict[int, int] = {}
     cluster = topic_id = ""
 
     def present_id() -> str:
-        if cluster.startswith("mockCluster"):  # librdkafka's broker for tests tells no topic's id
+        if cluster.startswith("mockCluster"):  # librdkafka's broker for tests has no topic ids
             return cluster
         found = admin.describe_topics(TopicCollection([topic]), request_timeout=10)
         return str(found[topic].result().topic_id)
@@ -138,7 +138,7 @@ def follow_topic(totals: Totals, topic: str, brokers: str) -> None:
             _, end = consumer.get_watermark_offsets(TopicPartition(topic, number), 10)
             if end < offsets[number] and present_id() == topic_id:
                 raise SystemExit(f"Kafka has lost messages of partition {number}")
-            offsets.clear()  # they are there: go on from the stored offsets
+            offsets.clear()  # nothing was lost: resume from the stored offsets
             return
         sales = [sale for message in messages if (sale := parse(message.value()))]
         end = messages[-1].offset() + 1
@@ -153,7 +153,7 @@ def follow_topic(totals: Totals, topic: str, brokers: str) -> None:
                     if message.error():
                         raise KafkaException(message.error())
                     found.setdefault(message.partition(), []).append(message)
-                if offsets and present_id() != topic_id:  # after the fetch, which it vouches for
+                if offsets and present_id() != topic_id:  # validates the fetched messages
                     offsets.clear()
                 for number, messages in found.items():
                     if number in offsets:
@@ -167,12 +167,12 @@ def follow_topic(totals: Totals, topic: str, brokers: str) -> None:
             except (KafkaException, *PASSING) as error:
                 if isinstance(error, KafkaException) and error.args[0].fatal():
                     raise
-                logging.warning("goes on from the stored offsets: %s", error)
+                logging.warning("resumes from the stored offsets: %s", error)
                 offsets.clear()
 
 
 def create_sales(db: marble.Database, name: str) -> marble.Table:
-    """The table into which whoever sells writes."""
+    """Create the source table that producers write to."""
     return db.create_table(name, SALES, key=["id"], partitions=8, keep_before=True, exist_ok=True)
 
 
@@ -189,21 +189,21 @@ def follow_table(totals: Totals, name: str) -> None:
                 for row in batch.to_pylist():
                     if row["_marble_operation"] == "delete_range":  # a snapshot begins
                         sales, anew = [], True
-                    if before := row["_marble_before"]:  # that was counted
+                    if before := row["_marble_before"]:  # subtract the previous row
                         sales.append(before | {"sales": -1})
                     if row["_marble_operation"] == "write":
                         sales.append(row)
-                if changes.index:  # else it is a part of a snapshot, which counts as a whole
+                if changes.index:  # otherwise a snapshot is still incomplete
                     offset = totals.add(number, offset, changes.index, sales, anew)
                     sales, anew = [], False
-            if changes.index and changes.index != offset:  # old changes are not kept for ever
+            if changes.index and changes.index != offset:  # keep the offset within retention
                 totals.add(number, offset, changes.index, sales, anew)
 
     def attempt(number: int) -> None:
         try:
             follow(number)
         except PASSING as error:
-            logging.warning("partition %d goes on from the stored offset: %s", number, error)
+            logging.warning("partition %d resumes from the stored offset: %s", number, error)
 
     with ThreadPoolExecutor(table.partitions) as threads:
         while True:
@@ -228,7 +228,7 @@ def main(config: str, node: str, source: str, *brokers: str) -> None:
             try:
                 (follow_topic if brokers else follow_table)(Totals(db), source, *brokers)
             except PASSING as error:
-                logging.warning("begins again: %s", error)
+                logging.warning("restarting: %s", error)
 
 
 if __name__ == "__main__":
