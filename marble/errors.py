@@ -10,19 +10,19 @@ import re
 from typing import Any, ClassVar, Final, Self, cast
 
 LIMITS: Final = {
-    "calls_max": "calls and streams that a node serves at once: a setting",
-    "streams": "1,024 streams of rows of one Raft group at a node. Small calls take none of them",
-    "change_streams": "4,096 streams of changes of one Raft group at a node. marble's own clients use none",
-    "unknown_peers": "64 streams to a node that have not yet said where they come from",
-    "writes_in_flight": "writes of one `Table` that wait for their answer, for longer than `timeout_s`",
-    "proposals": "bytes that wait at a leader to go into its log",
-    "uncommitted_bytes_max": "bytes in a leader's log that no majority has: a setting",
-    "max_log_size": "bytes of a node's log: a setting",
-    "memory_bytes_max": "bytes of tables in memory: a setting",
-    "backlog": "bytes of tables that wait to be written to files",
-    "lease_waiters": "callers who wait for leases at one node",
-    "joint_transactions": "transactions over several partitions that are under way in one of them",
-    "moments": "moments that a partition keeps for scans that have not come yet",
+    "calls_max": "concurrent calls and streams on a node (configurable)",
+    "streams": "1,024 row streams per Raft group and node, not counting request streams",
+    "change_streams": "4,096 change streams per Raft group and node. marble's own clients use none",
+    "unknown_peers": "64 streams per node whose peer has not yet identified itself",
+    "writes_in_flight": "unacknowledged writes of one `Table`, after waiting for `timeout_s`",
+    "proposals": "bytes queued for a leader's log",
+    "uncommitted_bytes_max": "uncommitted bytes in a leader's log (configurable)",
+    "max_log_size": "size of a node's log (configurable)",
+    "memory_bytes_max": "size of the memtables (configurable)",
+    "backlog": "bytes waiting for a flush or compaction",
+    "lease_waiters": "requests waiting for leases on one node",
+    "joint_transactions": "pending distributed transactions in one partition",
+    "moments": "read timestamps that a partition holds for scans that have not started",
 }
 """What a `LimitError` may name, and what that counts."""
 
@@ -36,18 +36,18 @@ class MarbleError(Exception):
 
 
 class UsageError(MarbleError, ValueError):
-    """The call itself is wrong: mend the call. Nothing was replicated, unless it says which part was."""
+    """The call is invalid: fix it. Nothing was written, unless the message says which part was."""
 
     code = "usage"
 
 
 class NotLeaderError(MarbleError):
-    """This node does not lead. Nothing was replicated: repeat the call at ``leader``.
+    """This node is not the leader. Nothing was written: retry at ``leader``.
 
     Parameters
     ----------
     message
-        What was asked of whom.
+        The request and the node that refused it.
     leader
         Endpoint (``host:port``) of the leader as far as this node knows, or None.
     """
@@ -60,7 +60,7 @@ class NotLeaderError(MarbleError):
 
 
 class UnavailableError(MarbleError):
-    """It cannot be done now (no leader, a full disk, a node that stops). Nothing was replicated: retry later."""
+    """The request cannot be served now (no leader, a full disk, a node shutting down). Nothing was written: retry later."""
 
     code = "unavailable"
 
@@ -71,7 +71,7 @@ class UnavailableError(MarbleError):
 
 
 class LimitError(UnavailableError):
-    """A limit is reached, which ``limit`` names. Nothing was replicated: have less under way, and retry later."""
+    """The limit named by ``limit`` was reached. Nothing was written: reduce the load, and retry later."""
 
     @classmethod
     def of(cls, limit: str, message: str) -> Self:
@@ -81,37 +81,37 @@ class LimitError(UnavailableError):
 
     @property
     def limit(self) -> str | None:
-        """Which one it is; None if the message does not say."""
+        """The name of the limit, or None if the message has none."""
         named = _NAMED_LIMIT.search(str(self))
         return named[1] if named else None
 
 
 class MovedError(MarbleError):
-    """These keys of a table are in another partition by now. Nothing was replicated: `marble.database` looks there by itself."""
+    """The keys have moved to another partition. Nothing was written. `marble.database` retries there automatically."""
 
     code = "moved"
 
 
 class OutcomeUnknownError(MarbleError):
-    """The write was handed on and its answer is lost: it may or may not take effect.
+    """The write was sent, but no response arrived: it may or may not take effect.
 
-    Read before deciding, or repeat it only with the same session and sequence, or if repeating is harmless.
+    Read to find out. Retry only if the write is idempotent, or with the same session and sequence number.
     """
 
     code = "outcome_unknown"
 
 
 class ConditionError(MarbleError):
-    """A condition of the transaction does not hold, so nothing of it took effect: read again, and decide anew.
+    """A condition of the transaction failed. Nothing was written: read the current state before you retry.
 
     Attributes
     ----------
     condition
-        Which it is, from 0: each ``require`` counts once, and each write with ``if_absent``. The first that does not hold; of several
-        partitions, the first in one of them. None: ``add`` has found no row.
+        Position of the first failed condition, from 0, counting each ``require`` and each write with ``if_absent``.
+        With several partitions, the first in one of them. None if ``add`` found no row.
     row
-        The row as it is at the transaction's index, as `Table.get` gives it; None if there is none. Values after the first 500
-        characters of it are left out, and so are those that Python has none for.
+        The row at the transaction's log index, as `Table.get` returns it, or None if it does not exist.
+        Values after the first 500 characters are omitted, as are values that Python cannot represent.
     """
 
     code = "condition"
@@ -123,7 +123,7 @@ class ConditionError(MarbleError):
 
 
 class SessionExpiredError(OutcomeUnknownError):
-    """The session that this write belongs to is over, or no longer knows it: this attempt was not carried out.
+    """The write's session has ended or has discarded its result. This attempt was not applied.
 
     If it was the first attempt, nothing was written: open another session and write again. If there was an earlier one, that
     one may or may not have taken effect.
@@ -133,34 +133,34 @@ class SessionExpiredError(OutcomeUnknownError):
 
 
 class UnauthenticatedError(MarbleError):
-    """The node does not know who calls: bring a token or a certificate that it takes. Nothing was replicated."""
+    """Authentication failed: pass a valid token or certificate. Nothing was written."""
 
     code = "unauthenticated"
 
 
 class ForbiddenError(MarbleError):
-    """The node knows who calls, and it may not do this: ask the operator. Nothing was replicated."""
+    """The client lacks the right to do this: ask the operator for access. Nothing was written."""
 
     code = "forbidden"
 
 
 class ProtocolError(MarbleError):
-    """A peer or a client broke the protocol. The message is dropped and counted; this node is unharmed."""
+    """A peer or client violated the protocol. The message is dropped and counted, and the node keeps running."""
 
     code = "protocol"
 
 
 class CorruptionError(MarbleError):
-    """Stored bytes are not what was written. Do not go on with this copy.
+    """Stored data is corrupt. Do not keep using this copy.
 
     Parameters
     ----------
     message
-        What is damaged and what to do.
+        What is corrupt and what to do.
     path
         The file, where one is known.
     offset
-        Where in the file the damaged part starts, in bytes.
+        Where in the file the corrupt part starts, in bytes.
     """
 
     code = "corruption"
@@ -174,7 +174,7 @@ class CorruptionError(MarbleError):
 
 
 class InvariantError(MarbleError):
-    """marble itself is wrong, or its disk failed under it. The node stops; please report it."""
+    """An internal invariant was violated, or the disk failed. The node stops. Check the disk, or report a bug."""
 
     code = "invariant"
 

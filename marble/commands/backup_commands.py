@@ -23,28 +23,28 @@ def add_backup_commands(commands: Any) -> None:
     """Add the three to `commands`."""
     backup = commands.add_parser(
         "backup",
-        help="copy the data of a node or a cluster, verified",
-        description="Copy the data of a directory that no node uses, or of a running cluster, and verify the copy.",
+        help="back up a node or a cluster",
+        description="Back up a running cluster or a stopped node's data directory, and verify the copy.",
     )
     backup.add_argument("source", metavar="DIR|URL", help="a data directory, or grpc://host:port")
     backup.add_argument(
         "target",
         metavar="TARGET",
-        help="a new directory; or a repository, which gets what is new: s3://, gs://, abfs:// or file:// and a place",
+        help="a new directory, or the URL of an incremental repository: s3://, gs://, abfs:// or file://",
     )
     backup.add_argument(
-        "--every", type=float, metavar="S", help="into a repository: make one each so many seconds, until Ctrl-C"
+        "--every", type=float, metavar="S", help="with a repository: repeat every S seconds until Ctrl-C"
     )
     backup.add_argument(
-        "--keep", type=int, metavar="N", help="in a repository: then remove all but the newest N of this timeline"
+        "--keep", type=int, metavar="N", help="with a repository: keep only the newest N backups of this timeline"
     )
     backup.add_argument(
         "--survivors",
         action="store_true",
-        help="after a majority was lost for good: copy what the nodes have that are left, and say what may be missing",
+        help="after permanent loss of a majority: back up the surviving nodes, and report what may be missing",
     )
     backup.add_argument(
-        "--without-lost", action="store_true", help="with --survivors: let partitions be empty that no node has"
+        "--without-lost", action="store_true", help="with --survivors: leave partitions empty if no node has them"
     )
     backup.set_defaults(command=_backup)
 
@@ -55,17 +55,17 @@ def add_backup_commands(commands: Any) -> None:
         help="list the backups of a repository",
         description="List the backups of a repository with their timelines, the newest last.",
     )
-    backups.add_argument("place", metavar="PLACE", help="where marble backup has put them")
+    backups.add_argument("place", metavar="PLACE", help="the URL of the repository")
     backups.add_argument("--remove-timeline", metavar="ID", help="first remove all backups of this timeline")
     backups.set_defaults(command=_backups)
 
     verify = commands.add_parser(
         "verify",
-        help="read every byte of a data directory or a backup, and check it",
-        description="Check every byte of every file of a data directory that no node uses, or of a backup. Ends with 1 if any is damaged.",
+        help="verify a data directory or a backup",
+        description="Verify every byte of a backup or of a stopped node's data directory. Exits with status 1 if a file is corrupt.",
     )
     verify.add_argument(
-        "directory", metavar="DIR", help="a node's data directory, a backup, or a repository, of which it is the newest"
+        "directory", metavar="DIR", help="a data directory, a backup, or a repository (verifies its newest backup)"
     )
     verify.set_defaults(command=_verify)
 
@@ -73,32 +73,36 @@ def add_backup_commands(commands: Any) -> None:
 def _add_restore(commands: Any) -> None:
     restore = commands.add_parser(
         "restore",
-        help="make a backup a node of a new cluster",
-        description="Make a data directory of a new cluster from a backup, with new members, and verify it. With several --node, repeat it "
-        "for each of them, with its --as and a directory of its own.",
+        help="restore a cluster or one table from a backup",
+        description="Create and verify the data directory of a new cluster from a backup, or restore one table with --table. For "
+        "several nodes, run it once per node, with all --node options, that node's --as and its own directory.",
     )
     restore.add_argument(
         "backup",
         metavar="BACKUP",
-        help="what marble backup has made, a data directory, or grpc://host:port of a cluster",
+        help="the source: a backup, a repository, a data directory, or grpc://host:port of a cluster",
     )
     restore.add_argument(
-        "--backup", dest="name", metavar="NAME", help="which one of a repository (default: the newest)"
+        "--backup", dest="name", metavar="NAME", help="which backup of a repository (default: the newest)"
     )
-    restore.add_argument("--at", metavar="TIME", help="as it was then: 2026-12-22 10:30:00, in UTC if no zone follows")
+    restore.add_argument(
+        "--at",
+        metavar="TIME",
+        help="restore to this point in time, e.g. '2026-12-22 10:30:00' (UTC unless a zone is given)",
+    )
     restore.add_argument(
         "directory",
         metavar="DIR|URL",
-        help="a new directory; with --table a database, or grpc://host:port of a cluster",
+        help="the target: a new directory; with --table, a database directory or grpc://host:port of a cluster",
     )
     restore.add_argument(
-        "--table", metavar="NAME", help="bring only this table, into a database or cluster that there is"
+        "--table", metavar="NAME", help="restore only this table, into an existing database or cluster"
     )
-    restore.add_argument("--rename", metavar="NEW", help="with --table: what it is to be called there")
+    restore.add_argument("--rename", metavar="NEW", help="with --table: the name of the restored table")
     restore.add_argument(
         "--cluster-id",
         metavar="NEW",
-        help="name of the new cluster (default: as marble.open has it, if the backup is of such a database)",
+        help="name of the new cluster (optional for a backup of a marble.open database)",
     )
     restore.add_argument(
         "--node",
@@ -106,10 +110,10 @@ def _add_restore(commands: Any) -> None:
         action="append",
         default=[],
         metavar="ID=HOST:PORT",
-        help="a member of it (default: node 1 alone)",
+        help="a member of the new cluster; repeatable (default: node 1 alone)",
     )
     restore.add_argument(
-        "--as", type=int, dest="node_id", metavar="ID", help="whose directory it is (default: the first)"
+        "--as", type=int, dest="node_id", metavar="ID", help="the node whose directory to create (default: the first)"
     )
     restore.set_defaults(command=_restore)
 

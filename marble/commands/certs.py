@@ -159,32 +159,38 @@ def add_certs_commands(commands: Any) -> None:
     """Add the two to `commands`."""
     certs = commands.add_parser(
         "certs",
-        help="make a CA and certificates",
-        description="Make certificates in DIR: ca.pem and ca.key, once; cluster.secret, once; NAME.pem and NAME.key for each "
-        "--node and --client. What is there already is used, and never overwritten.",
+        help="create a CA and certificates",
+        description="Create NAME.pem and NAME.key in DIR for each --node and --client. Also create ca.pem, ca.key and "
+        "cluster.secret if they are missing. Existing files are never overwritten.",
     )
-    certs.add_argument("directory", type=Path, metavar="DIR", help="where to put them, and where a CA may be already")
+    certs.add_argument(
+        "directory", type=Path, metavar="DIR", help="the output directory, which may already contain a CA"
+    )
     certs.add_argument(
         "--node",
         action="append",
         default=[],
         metavar="HOST[,HOST]",
-        help="a node, by the names and addresses under which others find it",
+        help="issue a node certificate for these host names and addresses",
     )
-    certs.add_argument("--client", action="append", default=[], metavar="NAME", help="a client")
-    certs.add_argument("--days", type=int, default=DAYS, metavar="N", help="how long they hold (default: %(default)s)")
-    certs.add_argument("--name", default="marble CA", help="of a new CA (default: %(default)s)")
+    certs.add_argument("--client", action="append", default=[], metavar="NAME", help="issue a client certificate")
+    certs.add_argument(
+        "--days", type=int, default=DAYS, metavar="N", help="how long the certificates are valid (default: %(default)s)"
+    )
+    certs.add_argument("--name", default="marble CA", help="name of a new CA (default: %(default)s)")
     certs.set_defaults(command=_certs)
     token = commands.add_parser(
         "token",
-        help="make a bearer token for a client",
-        description="Add a holder to a file of tokens (its SHA-256 only), and print the token, which is nowhere else from then on.",
+        help="create a bearer token for a client",
+        description="Create a token, print it, and add its SHA-256 to a tokens file. The token itself is not stored.",
     )
-    token.add_argument("file", type=Path, metavar="FILE", help="the nodes' file of tokens; made if missing")
-    token.add_argument("name", metavar="NAME", help="of the holder, for the log")
+    token.add_argument("file", type=Path, metavar="FILE", help="the nodes' tokens file; created if missing")
+    token.add_argument("name", metavar="NAME", help="the client's name, used in logs")
     token.add_argument("--access", choices=[each.name.lower() for each in Access], required=True)
-    token.add_argument("--table", action="append", metavar="PATTERN", help="which tables (default: all)")
-    token.add_argument("--days", type=int, metavar="N", help="how long it holds (default: for ever)")
+    token.add_argument(
+        "--table", action="append", metavar="PATTERN", help="tables that the token can access (default: all)"
+    )
+    token.add_argument("--days", type=int, metavar="N", help="how long the token is valid (default: no expiry)")
     token.set_defaults(command=_token)
 
 
@@ -312,7 +318,7 @@ _PAPERS: Final = (
     ("--token-file", "token_file", "MARBLE_TOKEN_FILE", "a file with your token"),
     ("--ca", "ca", "MARBLE_CA", "certificates to trust (PEM)"),
     ("--cert", "cert", "MARBLE_CERT", "your own certificate (PEM)"),
-    ("--key", "key", "MARBLE_KEY", "and its key"),
+    ("--key", "key", "MARBLE_KEY", "your certificate's private key"),
 )
 
 

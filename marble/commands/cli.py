@@ -106,17 +106,15 @@ def _parser() -> argparse.ArgumentParser:
 
     demo = commands.add_parser(
         "demo",
-        help="three nodes, real data, a killed leader, every value compared",
-        description="Start nodes as processes of their own, write real data through the Flight client, kill the leader "
-        "halfway, restart it, and compare every value on every replica with the source.",
+        help="run a three-node failover demo",
+        description="Start a local cluster, write real data through the Flight client, kill and restart the leader halfway, and "
+        "compare every value on every replica with the source.",
     )
     demo.add_argument("--rows", type=int, metavar="N", help="write only the first N rows")
-    demo.add_argument("--nodes", type=int, default=3, metavar="N", help="how many nodes (default: %(default)s)")
-    demo.add_argument(
-        "--batch-rows", type=int, default=1000, metavar="N", help="rows in one write (default: %(default)s)"
-    )
-    demo.add_argument("--file", type=Path, metavar="PATH", help="a file as marble load takes it, not the flights")
-    demo.add_argument("--key", dest="key_columns", metavar="A,B", help="with --file: the columns that name a row")
+    demo.add_argument("--nodes", type=int, default=3, metavar="N", help="number of nodes (default: %(default)s)")
+    demo.add_argument("--batch-rows", type=int, default=1000, metavar="N", help="rows per write (default: %(default)s)")
+    demo.add_argument("--file", type=Path, metavar="PATH", help="load this file instead of the flights data set")
+    demo.add_argument("--key", dest="key_columns", metavar="A,B", help="with --file: the primary key columns")
     demo.add_argument("--keep", type=Path, metavar="DIR", help="leave the nodes' data and logs in this directory")
     demo.add_argument("--no-kill", action="store_true", help="do not kill the leader")
     demo.set_defaults(command=_demo)
@@ -127,7 +125,7 @@ def _parser() -> argparse.ArgumentParser:
     log = commands.add_parser(
         "log",
         help="print the log of a node as a table",
-        description="Print every row of the log below a data directory. It is only read, also while a node uses it.",
+        description="Print every row of a node's Raft log. This only reads, and is safe while the node runs.",
     )
     log.add_argument("directory", type=Path, metavar="DIR", help="a node's data directory")
     log.set_defaults(command=_log)
@@ -138,27 +136,30 @@ def _parser() -> argparse.ArgumentParser:
     add_certs_commands(commands)
     simulate = commands.add_parser(
         "simulate",
-        help="play simulated clusters under faults and check what Raft promises",
-        description="Play histories of a whole cluster in one thread, on a simulated network, disks and clocks, under faults, and check "
-        "after each event what Raft promises and at the end that one order explains what clients saw. One seed is one history.",
+        help="run deterministic fault simulations",
+        description="Simulate a cluster with its network, disks and clocks in one thread, and inject faults. Check Raft's "
+        "invariants after each event, and linearizability at the end. Each seed gives one reproducible history.",
     )
     simulate.add_argument(
-        "--seeds", type=int, metavar="N", help="how many histories (default: 100, or until --minutes are over)"
+        "--seeds", type=int, metavar="N", help="number of histories (default: 100, or until --minutes have passed)"
     )
     simulate.add_argument(
         "--first-seed", type=int, default=1, metavar="S", help="seed of the first history (default: %(default)s)"
     )
-    simulate.add_argument("--minutes", type=float, metavar="M", help="begin no history after this time")
+    simulate.add_argument("--minutes", type=float, metavar="M", help="start no new history after this time")
     simulate.add_argument(
-        "--nodes", type=int, default=0, metavar="N", help="how many nodes, if not as many as the plan says"
+        "--nodes", type=int, default=0, metavar="N", help="number of nodes (default: set by the plan)"
     )
     simulate.add_argument(
-        "--steps", type=int, default=10_000, metavar="N", help="events before all faults end (default: %(default)s)"
+        "--steps", type=int, default=10_000, metavar="N", help="events before faults stop (default: %(default)s)"
     )
     simulate.add_argument(
-        "--plan", default="swarm", metavar="NAME", help="swarm (a mix drawn by each seed, the default), all, or a plan"
+        "--plan",
+        default="swarm",
+        metavar="NAME",
+        help="a fault plan, all, or swarm (default: swarm, a random mix for each seed)",
     )
-    simulate.add_argument("--jobs", type=int, default=1, metavar="J", help="processes (default: %(default)s)")
+    simulate.add_argument("--jobs", type=int, default=1, metavar="J", help="number of processes (default: %(default)s)")
     simulate.set_defaults(command=_simulate)
 
     add_credentials_options(commands)
@@ -176,10 +177,8 @@ def _add_serve(commands: Any) -> None:
         metavar="LEVEL",
         help="debug, info, warning, error or critical (default: the config's, or info)",
     )
-    serve.add_argument("--log-json", action="store_true", help="log one JSON object a line")
-    serve.add_argument(
-        "--exit-with-parent", type=int, metavar="PID", help="let the kernel end this node when its parent PID ends"
-    )
+    serve.add_argument("--log-json", action="store_true", help="log one JSON object per line")
+    serve.add_argument("--exit-with-parent", type=int, metavar="PID", help="exit when the parent process PID exits")
     serve.set_defaults(command=_serve)
 
 

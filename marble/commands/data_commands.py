@@ -39,24 +39,24 @@ def add_data_commands(commands: Any) -> None:
     tables = commands.add_parser(
         "tables",
         help="list tables: keys, columns, rows, bytes",
-        description="List the tables of a cluster or a directory, or tell where the partitions of one are. Ends with 1 if nobody answers "
-        "for the rows of some, which stand as ? in the list.",
+        description="List the tables of a cluster or a directory, or the partitions of one table. If a table's row count is "
+        "unavailable, it shows ? and exits with status 1.",
     )
     tables.add_argument("url", metavar="URL|DIR", help=PLACE)
-    tables.add_argument("table", metavar="TABLE", nargs="?", help="show its partitions: who leads and holds them")
+    tables.add_argument(
+        "table", metavar="TABLE", nargs="?", help="show the leader and replicas of each of its partitions"
+    )
     tables.set_defaults(command=telling_of_silence(_tables))
 
     _add_load(commands)
     query = commands.add_parser(
         "query",
         help="run one SQL statement",
-        description="Run one SQL statement. A terminal shows the first rows as a table; pipes get all, as CSV.",
+        description="Run one SQL statement. Prints the first rows as a table on a terminal, or all rows as CSV to a pipe.",
     )
     query.add_argument("url", metavar="URL|DIR", help=PLACE)
-    query.add_argument(
-        "query", metavar="SQL", help="select, insert, update or delete, as of DuckDB; see the manual's page on SQL"
-    )
-    query.add_argument("parameters", nargs="*", metavar="VALUE", help="for ? or $1, $2 in the statement")
+    query.add_argument("query", metavar="SQL", help="select, insert, update or delete, in DuckDB's dialect")
+    query.add_argument("parameters", nargs="*", metavar="VALUE", help="parameters for ? or $1, $2 in the statement")
     _add_file_options(query, "--output")
     query.set_defaults(command=telling_of_silence(_query))
 
@@ -67,15 +67,15 @@ def add_data_commands(commands: Any) -> None:
     export.add_argument("table", metavar="TABLE")
     _add_file_options(export, "output")
     export.add_argument(
-        "--at", choices=["now"], help="all partitions at one moment, so that no transaction is there in part"
+        "--at", choices=["now"], help="read all partitions at one timestamp, so that no transaction is partly included"
     )
     export.set_defaults(command=telling_of_silence(_export))
 
     changes = commands.add_parser(
         "changes",
-        help="follow what is written to a table",
-        description="Print what is written to a table, until Ctrl-C. Of a directory, in which nobody else writes: its rows, or what its "
-        "log has since an entry. Of a table with partitions the changes of each come in order, and those of different ones in any.",
+        help="print the change feed of a table",
+        description="Print the changes of a table until Ctrl-C. For a directory, print its rows or the changes in its log, and "
+        "exit. Changes are ordered within a partition, but not between partitions.",
     )
     changes.add_argument("url", metavar="URL|DIR", help=PLACE)
     changes.add_argument("table", metavar="TABLE")
@@ -83,19 +83,20 @@ def add_data_commands(commands: Any) -> None:
         "--since",
         type=position,
         metavar="INDEX",
-        help='begin after this entry of the log (default: now); with partitions one for each: \'{"0": 17, "1": 4}\'',
+        help='start after this log index (default: now); with partitions, one for each: \'{"0": 17, "1": 4}\'',
     )
     changes.add_argument(
         "--position",
         type=Path,
         metavar="FILE",
-        help="keep there up to where all was printed, and go on from there next time, whatever --since says",
+        help="save the position in this file, and resume from it; a saved position overrides --since",
     )
+    changes.add_argument("--snapshot", action="store_true", help="start with the current rows, unless --since is given")
     changes.add_argument(
-        "--snapshot", action="store_true", help="begin with the rows that are there, if not with --since"
-    )
-    changes.add_argument(
-        "--output", choices=("json", "csv"), default="json", help="one change a line (default: %(default)s)"
+        "--output",
+        choices=("json", "csv"),
+        default="json",
+        help="output format, one change per line (default: %(default)s)",
     )
     changes.set_defaults(command=telling_of_silence(_changes))
 
@@ -103,46 +104,43 @@ def add_data_commands(commands: Any) -> None:
 def _add_load(commands: Any) -> None:
     load = commands.add_parser(
         "load",
-        help="write files to a table",
-        description="Write the rows of files to a table: CSV and its kin, JSON lines, Parquet and Arrow, also with gzip or zstd. Rows "
-        "replace those with the same key, so a load that was interrupted can be run again. What a file does not show, the options say.",
+        help="load files into a table",
+        description="Load CSV, other delimited text, JSON lines, Parquet or Arrow files into a table, optionally compressed with "
+        "gzip or zstd. Rows replace those with the same key, so an interrupted load can be repeated. The format is "
+        "detected unless options specify it.",
     )
     load.add_argument("url", metavar="URL|DIR", help=f"{PLACE}; a new directory becomes a database")
-    load.add_argument("table", metavar="TABLE", help="made if it is not there")
-    load.add_argument("files", nargs="+", metavar="FILE", help="- is standard input")
+    load.add_argument("table", metavar="TABLE", help="created if missing")
+    load.add_argument("files", nargs="+", metavar="FILE", help="input files; - is standard input")
+    load.add_argument("--key", dest="key_columns", metavar="A,B", help="for a new table: the primary key columns")
     load.add_argument(
-        "--key", dest="key_columns", metavar="A,B", help="for a new table: the columns that tell its rows apart"
+        "--encoding", metavar="NAME", help="encoding of text without a byte-order mark, e.g. cp1252 (default: utf-8)"
     )
-    load.add_argument(
-        "--encoding", metavar="NAME", help="of text without a byte-order mark, e.g. cp1252 (default: utf-8)"
-    )
-    load.add_argument("--delimiter", metavar="C", help="what parts cells (default: found out of , ; | and tab)")
+    load.add_argument("--delimiter", metavar="C", help="field delimiter (default: detected among , ; | and tab)")
     load.add_argument(
         "--quote",
         default='"',
         metavar="C",
-        help="what encloses text with delimiters or line breaks in it (default: %(default)s); '' if nothing does",
+        help="quote character (default: %(default)s); '' disables quoting",
     )
+    load.add_argument("--decimal", choices=("point", "comma"), help="decimal separator: with comma, 1.234 is 1234")
+    load.add_argument("--dates", choices=("dmy", "mdy"), help="date order: with dmy, 01/02/2024 is 1 February")
     load.add_argument(
-        "--decimal", choices=("point", "comma"), help="whether 1.234 is a little more than one, or a thousand"
+        "--null", action="append", default=[], metavar="TEXT", help="string that stands for null, e.g. NA"
     )
-    load.add_argument("--dates", choices=("dmy", "mdy"), help="whether 01/02/2024 is in February or in January")
-    load.add_argument(
-        "--null", action="append", default=[], metavar="TEXT", help="text that means that there is no value, e.g. NA"
-    )
-    load.add_argument(
-        "--text", action="append", default=[], metavar="COLUMN", help="a column that is text, whatever is in it"
-    )
+    load.add_argument("--text", action="append", default=[], metavar="COLUMN", help="read this column as strings")
     load.add_argument(
         "--type",
         dest="types",
         action="append",
         default=[],
         metavar="COLUMN=TYPE",
-        help="for a new table: what a column holds, if the first file does not show it, e.g. price=float64",
+        help="for a new table: override the inferred type of a column, e.g. price=float64",
     )
     load.add_argument(
-        "--plain", action="store_true", help="leave the ' of '=1+1, with which marble export marks text, as it is"
+        "--plain",
+        action="store_true",
+        help="keep the apostrophe that marble export puts before formula-like strings such as '=1+1",
     )
     load.set_defaults(command=telling_of_silence(_load))
 
@@ -152,7 +150,7 @@ def _add_file_options(parser: argparse.ArgumentParser, output: str) -> None:
     parser.add_argument(
         "--plain",
         action="store_true",
-        help="CSV for programs: text such as =1+1 as it is, without the ' that lets spreadsheets show it as text",
+        help="in CSV, do not escape formula-like strings such as =1+1 with an apostrophe",
     )
 
 

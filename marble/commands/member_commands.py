@@ -34,8 +34,8 @@ def add_member_commands(commands: Any) -> None:
     url = "grpc://host:port,host:port of some or all nodes"
     members = commands.add_parser(
         "members",
-        help="show who takes part in a cluster, or change it",
-        description="Show who takes part in a cluster. With options: change it first, all of them in one step.",
+        help="show or change the members of a cluster",
+        description="Show the members of a cluster. With options, first apply them as one membership change.",
     )
     members.add_argument("url", metavar="URL", help=url)
     members.add_argument(
@@ -44,7 +44,7 @@ def add_member_commands(commands: Any) -> None:
         action="append",
         default=[],
         metavar="ID=HOST:PORT",
-        help="add a voter (it has join = true), or say where one has moved",
+        help="add a voter (started with join = true), or update a voter's address",
     )
     members.add_argument(
         "--learner",
@@ -52,7 +52,7 @@ def add_member_commands(commands: Any) -> None:
         action="append",
         default=[],
         metavar="ID=HOST:PORT",
-        help="add a node without a vote",
+        help="add a non-voting node",
     )
     members.add_argument(
         "--promote", type=int, action="append", default=[], metavar="ID", help="make a learner a voter"
@@ -65,27 +65,25 @@ def add_member_commands(commands: Any) -> None:
         action="append",
         default=[],
         metavar="ID",
-        help="let others take over the partitions that a node holds, and its vote; with --remove ID it goes then",
+        help="move a node's partitions to other nodes and demote it; with --remove ID, then remove it",
     )
     members.add_argument(
         "--transition",
         choices=("auto", "joint", "explicit"),
         default="auto",
-        help="explicit: stay with both majorities until --leave (default: %(default)s)",
+        help="explicit: stay in joint consensus until --leave (default: %(default)s)",
     )
-    members.add_argument(
-        "--force", action="store_true", help="also if partitions lose so many nodes that they stay without a leader"
-    )
+    members.add_argument("--force", action="store_true", help="proceed even if partitions lose their quorum")
     members.add_argument("--leave", action="store_true", help="end an explicit transition")
-    members.add_argument("--local", action="store_true", help="show what one node knows, also without a majority")
+    members.add_argument("--local", action="store_true", help="show one node's view, which needs no quorum")
     members.set_defaults(command=telling_of_silence(_members))
 
-    transfer = commands.add_parser("transfer", help="let another node lead")
+    transfer = commands.add_parser("transfer", help="transfer leadership to another node")
     transfer.add_argument("url", metavar="URL", help=url)
-    transfer.add_argument("--to", type=int, required=True, metavar="ID", help="a voter")
+    transfer.add_argument("--to", type=int, required=True, metavar="ID", help="the voter to become leader")
     transfer.set_defaults(command=telling_of_silence(_transfer))
 
-    snapshot = commands.add_parser("snapshot", help="let each node of the URL write a snapshot and shorten its log")
+    snapshot = commands.add_parser("snapshot", help="take a snapshot and purge the log on each node of the URL")
     snapshot.add_argument("url", metavar="URL", help=url)
     snapshot.set_defaults(command=telling_of_silence(_snapshot))
 

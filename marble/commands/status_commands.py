@@ -32,31 +32,41 @@ def add_status_commands(commands: Any) -> None:
     """Add the two to `commands`."""
     status = commands.add_parser(
         "status",
-        help="show how the nodes of a cluster are, once or again and again",
-        description="Ask all nodes of a cluster how they are. With --watch, draw it anew each second, with the last minutes: on a "
-        "terminal as a screen, else one line each time. Ends with 1 if no node answers.",
+        help="show the status of a cluster's nodes",
+        description="Show the status of every node. With --watch, refresh it: as a live screen with recent history on a terminal, "
+        "otherwise as one line per update. Exits with status 1 if no node responds.",
     )
     status.add_argument("url", metavar="URL", help="grpc://host:port,host:port of some or all nodes")
-    status.add_argument("--watch", action="store_true", help="until Ctrl-C")
-    status.add_argument("--interval", type=float, default=1.0, metavar="S", help="with --watch (default: %(default)s)")
-    status.add_argument("--count", type=int, metavar="N", help="with --watch: end after so many looks")
-    status.add_argument("--json", action="store_true", help="print one JSON object a look")
+    status.add_argument("--watch", action="store_true", help="refresh until Ctrl-C")
+    status.add_argument(
+        "--interval",
+        type=float,
+        default=1.0,
+        metavar="S",
+        help="with --watch: seconds between updates (default: %(default)s)",
+    )
+    status.add_argument("--count", type=int, metavar="N", help="with --watch: stop after N updates")
+    status.add_argument("--json", action="store_true", help="print one JSON object per update")
     status.set_defaults(command=_status)
     doctor = commands.add_parser(
         "doctor",
-        help="say in plain words what keeps a client from a node, or a cluster from working",
-        description="Look at each node from the bottom up: its name, the connection, TLS, what answers, and then at what the nodes say of "
-        "each other. Ends with 0 if nothing is wrong, with 1 if something is. Nothing is changed.",
+        help="diagnose connection and cluster problems",
+        description="Check each node's name resolution, connection, TLS and protocol, then compare the nodes' views of the cluster."
+        " Changes nothing. Exits with status 1 if it finds a problem.",
     )
     doctor.add_argument(
-        "nodes", metavar="HOST:PORT", help="one or more, with commas; grpc:// or grpc+tls:// before it is fine"
+        "nodes",
+        metavar="HOST:PORT",
+        help="one or more addresses, separated by commas; grpc:// or grpc+tls:// is optional",
     )
-    doctor.add_argument("--cluster-id", metavar="NAME", help="what the cluster should be called")
-    doctor.add_argument("--only", action="store_true", help="do not go on to the nodes that these name")
-    doctor.add_argument("--timeout", type=float, default=3.0, metavar="S", help="of each check (default: %(default)s)")
+    doctor.add_argument("--cluster-id", metavar="NAME", help="the expected cluster name")
+    doctor.add_argument("--only", action="store_true", help="check only the given nodes, not their peers")
+    doctor.add_argument(
+        "--timeout", type=float, default=3.0, metavar="S", help="seconds allowed for each check (default: %(default)s)"
+    )
     doctor.add_argument("--ca", type=Path, metavar="FILE", help="certificates to trust (PEM; default: MARBLE_CA)")
     doctor.add_argument("--cert", type=Path, metavar="FILE", help="your own certificate (PEM; default: MARBLE_CERT)")
-    doctor.add_argument("--key", type=Path, metavar="FILE", help="and its key (default: MARBLE_KEY)")
+    doctor.add_argument("--key", type=Path, metavar="FILE", help="your certificate's private key (default: MARBLE_KEY)")
     doctor.add_argument("--server-name", metavar="NAME", help="the name to expect in the nodes' certificates")
     doctor.add_argument(
         "--token-file", type=Path, metavar="FILE", help="a file with your token (default: MARBLE_TOKEN_FILE)"

@@ -42,54 +42,55 @@ class RaftClusterConfig:
     cluster_id
         Name of the cluster: 1 to 128 letters, digits, ``_``, ``.``, ``-``. Nodes of different clusters refuse each other.
     node_endpoints
-        Addresses of the voters of a new cluster: a list of ``host:port``, whose nodes get the ids 1, 2, ... in this order, or a
-        table from node id to ``host:port``; at most 31. A node on several networks has up to 4 addresses with commas between
-        (``"10.0.0.1:5001,10.1.0.1:5001"``). Read only while the data directory is new.
+        Addresses of the initial voters, at most 31: a list of ``host:port``, which get the ids 1, 2, ... in order, or a
+        table from node id to ``host:port``. A node on several networks has up to 4 comma-separated addresses
+        (``"10.0.0.1:5001,10.1.0.1:5001"``). Defines the membership only while the data directory is new.
     election_timeout_ms
-        A follower that hears from no leader for 1 to 1.5 times this long starts an election. Make it ten round trips
-        between nodes or more, and more than two heartbeat intervals.
+        A follower starts an election after 1 to 1.5 times this long without a message from a leader. Use at least ten
+        round trips, and more than two heartbeat intervals.
     heartbeat_interval_ms
         How often a leader sends heartbeats.
     snapshot_distance
         Log entries between two snapshots. A snapshot is also taken when the log has grown by 256 MiB.
     changes_bytes_max
-        How much of the log is kept for ``changes`` of tables when a snapshot has been taken. 0: the last ``snapshot_distance`` entries,
-        which are kept for other nodes; a node without others keeps none.
+        Size of the log retained for change feeds after a snapshot. 0: only the last ``snapshot_distance`` entries,
+        which are retained for peers; a single node then retains none.
     changes_age_max_s
-        What is older than this goes with the next snapshot. 0: however old it is.
+        Changes older than this are purged at the next snapshot. 0: no age limit.
     max_log_size
-        Size of the log above which a node refuses writes, until a snapshot makes room: two snapshot distances of written data or
-        more. Not set: no limit. A log above it may forget all changes: let followers catch up before you lower it.
+        Log size above which a node refuses writes until a snapshot frees space. Allow at least two snapshot distances
+        of data. Default: no limit. A larger log may lose all retained changes, so let subscribers catch up before you
+        lower it.
     max_entry_size
-        Largest payload of one log entry, that is of one written batch.
+        Maximum payload of one log entry, and so of one written batch.
     enable_pre_vote
-        Ask whether an election can be won before starting it, so that a node that was cut off does not disturb the others.
+        Run a pre-vote before each election, so that an isolated node cannot disrupt the cluster.
     enable_ssl
-        Encrypt all connections, of nodes and of clients. Each node then needs ``[node.tls]``.
+        Use TLS for all node and client connections. Each node then needs ``[node.tls]``.
     trusted_network
         Let nodes listen beyond loopback without TLS and authentication. Set it only if everything that can reach them may read and
         drop all data.
     lease_reads
-        Let a leader answer linearizable reads alone while a majority has confirmed it recently. Safe only while every node's
-        monotonic clock is within 1 % of real time.
+        Let a leader serve linearizable reads without contacting a quorum while it holds a leader lease. Safe only if
+        every node's monotonic clock is within 1 % of real time.
     replicas
-        How many nodes hold each partition of a table that does not say it itself, or all if there are fewer.
+        Default number of replicas per partition. In a smaller cluster, every voter has one.
     range_bytes_max
-        How many bytes of rows a partition with a range of keys may have before it gives half of them to another one.
+        Size at which a range partition splits in half.
     scrub_interval_s
-        About how often each table file is read and checked; damaged files are fetched from the other nodes. 0: never.
+        Approximate interval at which each table file is verified. Corrupt files are fetched from peers. 0: never.
     append_bytes_max
-        Payload of one AppendEntries message, unless a single entry is larger.
+        Maximum payload of one AppendEntries message, unless a single entry is larger.
     inflight_messages_max
-        AppendEntries messages to one follower that may be unanswered.
+        Maximum number of unacknowledged AppendEntries messages per follower.
     inflight_bytes_max
-        Payload to one follower that may be unanswered. In effect at most `transport.queue_bytes_max` less two appends.
+        Maximum unacknowledged payload per follower. Capped at `transport.queue_bytes_max` minus two appends.
     uncommitted_bytes_max
-        Payload that a leader accepts before a majority has it; beyond this, writes are refused. Small ones may pass it for a moment.
+        Uncommitted payload above which a leader refuses writes. Small writes may briefly exceed it.
     segment_bytes_max
         Size at which the log starts a new segment file.
     cache_bytes_max
-        Payload of recent log entries that is kept in memory.
+        Size of the in-memory cache of recent log entries.
     transport
         Limits of the connections between nodes: ``[cluster.transport]``.
 

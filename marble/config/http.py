@@ -24,7 +24,7 @@ class HttpConfig:
     Parameters
     ----------
     endpoint
-        ``host:port`` to listen on; port 0 takes any free one. A node with ``[node.tls]`` also answers HTTPS there. Beyond loopback
+        ``host:port`` to listen on; port 0 picks a free port. A node with ``[node.tls]`` also answers HTTPS there. Beyond loopback
         the port needs TLS and client authentication, or ``trusted_network``.
     pages
         URLs of the other nodes' pages by node id, for links: the table ``[node.http.pages]``.

@@ -49,35 +49,39 @@ class NodeConfig:
     Parameters
     ----------
     id
-        Which node of the cluster this is. A file may give ``endpoint`` instead.
+        The node's id. A configuration file may give ``endpoint`` instead.
     data_dir
-        Directory for its data; made if missing. Relative paths start at the config file. No two nodes may share one.
+        The node's data directory; created if missing. A relative path starts at the configuration file. Nodes cannot
+        share one.
     cluster
-        What all nodes agree on.
+        The settings that all nodes share.
     listen
-        ``host:port`` to bind, if it differs from the node's endpoint; port 0 takes any free one. A node with several addresses needs it.
+        ``host:port`` to bind, if it differs from the node's endpoint. Port 0 picks a free port. Required for a node
+        with several addresses.
     priority
-        A node does not vote for one of lower priority whose log is no better. That makes it likelier to lead, not certain.
+        Election priority. A node does not vote for a lower-priority candidate unless that candidate's log is more
+        recent. A higher priority makes leadership likely, not certain.
     join
-        Start without members and wait to be added to a running cluster (``marble members URL --learner``). ``node_endpoints`` then
-        says where the others are.
+        Wait to be added to a running cluster (``marble members URL --learner``) instead of bootstrapping one.
+        ``node_endpoints`` then lists the existing nodes.
     joining_endpoint
-        ``host:port`` of this node, as others reach it: in place of ``id``; with ``join`` beside it, unless ``node_endpoints`` has it.
+        The node's advertised ``host:port``. An alternative to ``id``. With ``join``, give both unless
+        ``node_endpoints`` lists the node.
     security
-        Who may connect: ``[node.tls]``, ``[node.tokens]`` and ``secret_file``.
+        TLS and authentication: ``[node.tls]``, ``[node.tokens]`` and ``secret_file``.
     http
-        Health, metrics and a page over HTTP: ``[node.http]``. None: there is no such port.
+        The HTTP port for health, metrics and the status page: ``[node.http]``. None disables it.
     sql
-        Flight SQL at the node's port: ``[node.sql]``. None: there is none.
+        Flight SQL on the node's port: ``[node.sql]``. None disables it.
     retention
-        How many entries back the tables can be read with ``at_index``. Their memory and files are kept for as long.
+        How many log entries back ``at_index`` can read. The memory and files of those states are retained.
     memory_bytes_max
-        What tables in memory and caches may take together; eight times ``max_entry_size`` or more. Not set: a quarter of the machine's
-        memory, or of the container's, 1 GiB at most.
+        Memory limit for memtables and caches, at least eight times ``max_entry_size``. Default: a quarter of the
+        machine's or container's memory, at most 1 GiB.
     log_level
-        Level of the log of ``marble serve``: "DEBUG", "INFO", "WARNING", "ERROR" or "CRITICAL", in any case.
+        Log level of ``marble serve``: "DEBUG", "INFO", "WARNING", "ERROR" or "CRITICAL", case-insensitive.
     log_format
-        "text", or "json": one object a line.
+        "text", or "json" for one object per line.
 
     Raises
     ------

@@ -32,13 +32,13 @@ class TlsConfig:
     key
         PEM file: its private key, not encrypted.
     ca
-        PEM file: the CA of the nodes' certificates. A node connects to no other.
+        PEM file: the CA of the nodes' certificates. Peers must have a certificate from it.
     client_ca
         PEM file: the CA of the clients' certificates, if it is not `ca`. Needs `client_certificates` and a secret.
     client_certificates
         Require a certificate of `ca` or `client_ca` from every node and client (mutual TLS).
     peer_names
-        Patterns (``*`` is any text) for the first alternative name, or else the common name, of a node's certificate. Needs
+        Patterns (``*`` is a wildcard) for the first alternative name, or else the common name, of a node's certificate. Needs
         `client_certificates`. Empty: the secret identifies nodes; without a secret, every certificate of `ca` counts as a node's.
     reload_s
         How often the files are checked for changes, in seconds.
@@ -91,13 +91,13 @@ class SecurityConfig:
     Parameters
     ----------
     tls
-        Encrypted connections. All nodes of a cluster have it or none (``[cluster] enable_ssl``).
+        TLS settings. Either all nodes of a cluster use TLS or none (``[cluster] enable_ssl``).
     tokens
-        What clients must bring.
+        Client authentication by tokens.
     secret_file
-        File with the cluster's secret, 32 bytes or more, by which nodes recognise each other.
+        File with the cluster secret, at least 32 bytes, which authenticates nodes to each other.
     token_file
-        File with the token that a program which embeds the node brings to other nodes, for what they lead.
+        File with the token that an embedding program sends to other nodes.
 
     Raises
     ------

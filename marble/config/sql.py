@@ -18,7 +18,7 @@ class SqlConfig:
     memory_bytes_max
         The memory that all running queries may use together. The operating system enforces it.
     result_bytes_max
-        The size of one query's result, as Arrow data.
+        The maximum size of one query's result, as Arrow data.
 
     Raises
     ------

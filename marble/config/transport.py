@@ -43,27 +43,28 @@ class TransportConfig:
     Parameters
     ----------
     profile
-        ``"lan"``, or ``"wan"`` for nodes that are 50 to 200 ms apart. Those need a longer ``election_timeout_ms``, too.
+        ``"lan"``, or ``"wan"`` for round trips of 50 to 200 ms, which also need a longer ``election_timeout_ms``.
     connect_timeout_ms
-        Longest attempt to connect to a peer. Most attempts end after a quarter of the election timeout.
+        Maximum time to connect to a peer. Most attempts end after a quarter of the election timeout.
     silent_peer_ms
-        A stream on which the peer answers nothing for this long is closed; after an election timeout, if answers usually come much
-        sooner.
+        A stream is closed if the peer is unresponsive for this long, or for an election timeout if it usually responds
+        much faster.
     queue_bytes_max
-        Messages of each kind that may wait for one peer.
+        Size of the send queue for each peer and kind of message.
     snapshot_window_bytes_max
         How much of a snapshot a node requests ahead while it fetches one.
     compression
-        Of large payloads between nodes: ``"auto"`` (where they arrive sooner), ``"off"``, ``"lz4"`` or ``"zstd"``.
+        Compression of large payloads between nodes: ``"auto"`` (when it speeds up the transfer), ``"off"``, ``"lz4"``
+        or ``"zstd"``.
     sockets
-        Which plain sockets carry streams, of clients too, where nothing stands in between: ``"auto"`` (Unix sockets on one
-        machine, else TCP), ``"tcp"``, or ``"off"``: all over gRPC.
+        Raw sockets for node and client streams, where they are directly reachable: ``"auto"`` (Unix sockets on the same
+        machine, otherwise TCP), ``"tcp"``, or ``"off"`` (gRPC only).
     ucx
-        Whether UCX carries streams that have a plain socket: ``"off"``, ``"auto"`` (between machines that both have RDMA), or
-        ``"on"``: wherever both ends have the library. It encrypts nothing, so with TLS there is none.
+        UCX for streams that have a raw socket: ``"off"``, ``"auto"`` (if both machines have RDMA), or ``"on"`` (if both
+        ends have the library). UCX cannot encrypt, so it is not used with TLS.
     ucx_spin_us
-        How long whoever waits for a message over UCX asks for it again and again before he sleeps. It comes sooner, and each stream
-        in use takes up to a whole processor.
+        How long a UCX receiver busy-polls before it sleeps. This lowers latency, but each active stream can use a whole
+        CPU.
 
     Raises
     ------
