@@ -44,7 +44,7 @@ def rate(call: Callable[[int], object], seconds: float, threads: int) -> float:
 
 def lead(db: marble.Database, node: int) -> None:
     """Return when `node` leads."""
-    db._backend.order("transfer_leadership", b'{"to": %d}' % node)
+    db._router.cluster.order("transfer_leadership", b'{"to": %d}' % node)
 
 
 def measure(

@@ -67,7 +67,7 @@ def store(directory: Path, rows: int) -> Iterator[Stored]:
                 batch = pa.table([ids, cities, random.random(len(ids))], schema=SCHEMA)
                 table.write(batch)
                 writer.write_table(batch)
-        db._backend.node.snapshot().result(600)
+        db._router.host.catalog.node.snapshot().result(600)
         yield Stored(db, table, file, rows)
 
 

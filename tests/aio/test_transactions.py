@@ -236,7 +236,7 @@ def test_closing_does_not_say_that_nothing_was_done_of_what_was_sent(
 def test_a_session_that_has_ended_costs_no_error(cluster: Cluster, name: str, partitions: int | None) -> None:
     async def main() -> None:
         async with counting(marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}"), name, partitions) as counters:
-            cluster.act(1, "close_session", {"session": counters.db._backend._leader_client.session})
+            cluster.act(1, "close_session", {"session": counters.db._router.cluster._leader_client.session})
             await counters.add_to_all()
             assert await counters.counts() == [2] * TASKS
 

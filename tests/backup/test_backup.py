@@ -57,7 +57,7 @@ def directory(tmp_path: Path) -> Path:
         table = database.create_table("t", SCHEMA, ["k"])
         fill(table, 0, 190)
         # One that is still being written when the database is closed is given up.
-        database._backend.node.snapshot().result(60)
+        database._router.host.catalog.node.snapshot().result(60)
         fill(table, 190, 200)
     return tmp_path / "data"
 
@@ -94,7 +94,7 @@ def test_a_checkpoint_shares_what_does_not_change(tmp_path: Path) -> None:
     with marble.open(tmp_path / "data") as database:
         # Enough of them that they go to a file of their own.
         fill(database.create_table("t", SCHEMA, ["k"]), 0, 20_000, 1000)
-        database._backend.node.snapshot().result(60)
+        database._router.host.catalog.node.snapshot().result(60)
         database.checkpoint(tmp_path / "copy")
         shared = {path.name for path in (tmp_path / "copy").rglob("*") if path.is_file() and path.stat().st_nlink > 1}
     assert {name.rpartition(".")[2] for name in shared} == {"arrow", "arrows"}

@@ -57,7 +57,7 @@ def database(tmp_path: Path) -> Path:
         for first in range(0, 300, 10):
             orders.write(rows(first, first + 10))
         orders.alter(add={"before": pa.string()})
-        db._backend.node.snapshot().result(60)  # type: ignore[attr-defined]
+        db._router.host.catalog.node.snapshot().result(60)  # type: ignore[attr-defined]
         orders.alter(add={"behind": pa.string()})
         db.drop_table("gone")
         db.create_table("gone", SCHEMA, ["k"], partitions=2, replicas=2).write(rows(0, 50))

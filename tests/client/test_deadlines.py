@@ -117,10 +117,10 @@ def test_a_call_that_is_no_stream_is_cut_short_once(url: str, monkeypatch: pytes
 
     monkeypatch.setattr(StreamWatchdog, "ping", ping)
     with marble.connect(url, timeout_s=WAIT_S) as db:
-        first, second, _ = db._backend._tracker.candidates()
-        db._backend._tracker.answered(first)
+        first, second, _ = db._router.cluster._tracker.candidates()
+        db._router.cluster._tracker.answered(first)
         for _ in range(2):
-            assert db._backend._call(answer) == (first if node == "slow" else second)
+            assert db._router.cluster._call(answer) == (first if node == "slow" else second)
     short = [left_s <= PROBE_AFTER_S for endpoint, left_s in asked if endpoint == first]
     assert short == ([True, False, False] if node == "slow" else [True])
 
@@ -152,7 +152,7 @@ def test_closing_ends_a_scan_that_gets_no_more_rows(url: str, monkeypatch: pytes
             batches = iter(db.table("t").scan())
             next(batches)
             waiting = threads.submit(next, batches)
-            eventually(lambda: db._backend._watchdog._waits, "the wait for more rows")
+            eventually(lambda: db._router.cluster._watchdog._waits, "the wait for more rows")
             db.close()
             with pytest.raises(UsageError, match="closed"):
                 waiting.result(WAIT_S / 3)

@@ -34,7 +34,7 @@ def fill(path: Path) -> None:
     with marble.open(path, snapshot_distance=1) as db:
         table = db.create_table("t", pa.schema({"k": pa.int64(), "v": pa.string()}), ["k"], exist_ok=True)
         table.write(pa.table({"k": range(2000), "v": ["x" * 100] * 2000}))
-        db._backend.node.snapshot(0).result(30)
+        db._router.host.catalog.node.snapshot(0).result(30)
 
 
 @pytest.mark.parametrize("exists", [False, True], ids=["new", "empty"])

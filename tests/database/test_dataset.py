@@ -175,7 +175,7 @@ def test_sums_by_dictionaries_are_those_by_texts(tmp_path: Path) -> None:
 
         first = orders.write(rows(range(20_000)))
         before = check()
-        db._backend.node.snapshot().result(60)
+        db._router.host.catalog.node.snapshot().result(60)
         assert check().equals(before)
         orders.write(rows(chance.sample(range(30_000), 500)))
         orders.delete_range(between=(7_000, 9_000))
@@ -184,7 +184,7 @@ def test_sums_by_dictionaries_are_those_by_texts(tmp_path: Path) -> None:
         orders.alter(widen={"city": pa.large_string()}, add={"note": pa.string()})
         orders = db.table("orders")
         check()
-        db._backend.node.snapshot().result(60)
+        db._router.host.catalog.node.snapshot().result(60)
         check()
         assert db.sql(query)["n"].to_pylist() == check()["n"].to_pylist()
 

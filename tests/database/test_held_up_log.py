@@ -45,7 +45,7 @@ def test_a_write_ends_at_its_deadline_and_takes_effect_later(db: marble.Database
     hurried = db.table("t")
     hurried.write(rows(0))
     hurried._answer_s = 1
-    with ThreadPoolExecutor(1) as thread, db._backend.node._log.appender:
+    with ThreadPoolExecutor(1) as thread, db._router.host.catalog.node._log.appender:
         assert isinstance(thread.submit(hurried.write, rows(1)).exception(WAIT_S / 3), marble.OutcomeUnknownError)
     table.write({"id": 40, "n": 1})
     deadline = time.monotonic() + WAIT_S
@@ -88,7 +88,7 @@ def test_ctrl_c_does_not_break_into_the_log(tmp_path: Path, monkeypatch: pytest.
         table.write(rows(0))
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
             patch.setattr(Log, "_exclusive", interrupted)
-            db.checkpoint(tmp_path / "copy") if call == "checkpoint" else db._backend.node.shorten_log(WAIT_S)
+            db.checkpoint(tmp_path / "copy") if call == "checkpoint" else db._router.host.catalog.node.shorten_log(WAIT_S)
             threading.Event().wait(WAIT_S)
         table.write(rows(1))
     with marble.open(tmp_path / "db") as db:
@@ -108,7 +108,7 @@ atexit.register(setattr, threading.Thread, "start", None)  # As good as in Pytho
 
 
 def test_a_checkpoint_says_that_the_disk_is_full(db: marble.Database, tmp_path: Path) -> None:
-    space = db._backend.node._log._space
+    space = db._router.host.catalog.node._log._space
     space.is_short = True
     with pytest.raises(marble.UnavailableError, match="disk of this node is full"):
         db.checkpoint(tmp_path / "copy")
@@ -129,7 +129,7 @@ def test_two_who_close_both_wait_for_the_writes(db: marble.Database, layout: dic
 
 
 def test_the_engine_tells_each_who_waits_for_its_last_work(db: marble.Database) -> None:
-    engine, both = db._backend.node._engine, set[int]()
+    engine, both = db._router.host.catalog.node._engine, set[int]()
 
     def wait(number: int) -> bool:
         return bool(engine.work_until(lambda: both.add(number) or len(both) == 2, WAIT_S / 3))

@@ -136,7 +136,7 @@ class Mirror:
 
     def _change(self, change: TableChange) -> None:
         kind, table, data = payload.encode_changes([change])
-        self._backend.propose(kind, table, data)
+        self._router.host.catalog.propose(kind, table, data)
 
     def rows(self, name: str) -> list[dict[str, object]]:
         return self.db.table(name).scan().to_table().to_pylist()

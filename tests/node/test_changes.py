@@ -120,7 +120,7 @@ def test_what_is_too_old_is_refused_with_where_to_begin_or_comes_as_the_table(tm
         follower = table.changes(1)
         for key in range(35):
             table.write(text(key))
-        db._backend.node.snapshot().result(DEADLINE_S)
+        db._router.host.catalog.node.snapshot().result(DEADLINE_S)
         table.delete([3])
         for begin in (lambda: table.changes(1), lambda: list(follower)):
             with pytest.raises(UsageError, match=r"only those after entry \d+") as caught:
@@ -160,7 +160,7 @@ def test_a_limit_in_bytes_keeps_about_so_much_behind_a_snapshot(tmp_path: Path) 
         table = db.create_table("t", PLAIN, key=["id"])
         for key in range(100):
             table.write(text(key, value="x" * 2000))
-        db._backend.node.snapshot().result(DEADLINE_S)
+        db._router.host.catalog.node.snapshot().result(DEADLINE_S)
         with pytest.raises(UsageError, match="are not kept any more") as caught:
             table.changes(1)
         floor = int(re.findall(r"only those after entry (\d+)", str(caught.value))[0])
@@ -176,11 +176,11 @@ def test_what_is_older_than_an_age_goes_with_the_next_snapshot(
     with marble.open(tmp_path, changes_age_max_s=age_s) as db:
         table = db.create_table("t", PLAIN, key=["id"])
         index = table.write(text(0))
-        db._backend.machine.notify()  # As the next tick would.
-        begun = db._backend.machine.time_us
-        while db._backend.machine.time_us == begun:
+        db._router.host.catalog.machine.notify()  # As the next tick would.
+        begun = db._router.host.catalog.machine.time_us
+        while db._router.host.catalog.machine.time_us == begun:
             table.write(text(1))
-        db._backend.node.snapshot().result(DEADLINE_S)
+        db._router.host.catalog.node.snapshot().result(DEADLINE_S)
         if kept:
             assert operations(table)[0] == ("write", index, 0)
         else:
@@ -266,7 +266,7 @@ def test_a_table_that_goes_before_its_state_comes_is_dropped_all_the_same(tmp_pa
         db.drop_table("two")
         for key in range(35):
             one.write(text(key))
-        db._backend.node.snapshot().result(DEADLINE_S)
+        db._router.host.catalog.node.snapshot().result(DEADLINE_S)
         found: dict[str, list[str]] = {"one": [], "two": []}
         for batches in changes:
             for name, batch in batches.items():

@@ -213,7 +213,7 @@ def test_a_file_that_is_lost_costs_reach_and_nothing_else(tmp_path: Path, damage
         table = create(db)["plain"]
         since = table.write({"id": 1, "text": "a", "n": 1})
         table.write({"id": 1, "text": "a", "n": 2})
-        db._backend.node.snapshot().result(DEADLINE_S)
+        db._router.host.catalog.node.snapshot().result(DEADLINE_S)
     (file,) = tmp_path.rglob("*-outcomes-*")
     if damage == "missing":
         file.unlink()
@@ -237,7 +237,7 @@ def test_files_go_with_the_log_and_the_table(tmp_path: Path, monkeypatch: pytest
     def write(table: Table, times: int) -> None:
         for number in range(times):
             table.write({"id": number % 5, "text": "x" * 1000, "n": number})
-        table._backend.node.snapshot().result(DEADLINE_S)
+        table._router.host.catalog.node.snapshot().result(DEADLINE_S)
 
     with marble.open(tmp_path, changes_bytes_max=40_000) as db:
         table = create(db)["plain"]

@@ -189,8 +189,8 @@ def test_a_purge_in_parts_goes_on_without_further_writes(tmp_path: Path, monkeyp
         for _ in range(50):
             table.write(rows(0, 500))
         assert len([*tmp_path.glob("log/*.arrows")]) > 30
-        for group in db._backend.node.machines:
-            db._backend.node.snapshot(group).result(DEADLINE_S)
+        for group in db._router.host.catalog.node.machines:
+            db._router.host.catalog.node.snapshot(group).result(DEADLINE_S)
         eventually(lambda: len([*tmp_path.glob("log/*.arrows")]) < 3, "one segment goes after the other")
 
 
@@ -302,7 +302,7 @@ def test_a_node_that_stopped_by_itself_answers_nothing_any_more(tmp_path: Path) 
     with marble.open(tmp_path) as db:
         table = db.create_table("t", SCHEMA, key=["id"])
         assert table.get(1) is None
-        node = db._backend.node
+        node = db._router.host.catalog.node
         node.fail(RuntimeError("the sky fell"))
         assert node.stopped.wait(DEADLINE_S)
         for read in (lambda: table.get(1), lambda: table.get_many([1])):
@@ -335,7 +335,7 @@ def test_a_directory_that_was_moved_belongs_to_whoever_opens_its_name_next(tmp_p
             # It may still be written where the directory is now; then the node finds out.
             with contextlib.suppress(MarbleError):
                 kept.write(rows(0, 1))
-            assert old._backend.node.stopped.wait(DEADLINE_S)
+            assert old._router.host.catalog.node.stopped.wait(DEADLINE_S)
             with pytest.raises(MarbleError, match="was moved or replaced while this process used it"):
                 kept.write(rows(0, 1))
             table.write(rows(0, 1))

@@ -208,7 +208,7 @@ def test_a_range_is_split_neither_at_a_long_key_nor_before_a_row_that_no_entry_h
         table = db.create_table("t", schema, ["k"], merge={"v": "append"})
         table.write([{"k": letter * (1 if letter in "ah" else 5000), "v": [b""]} for letter in "abcdefghi"])
         table.write([{"k": "h", "v": [bytes(4000)]}] * 2)
-        view = db._backend.view(table.info, "linearizable")
+        view = db._router.host.catalog.view(table.info, "linearizable")
         key = outcome(middle(view, 1000))
         assert key == KeyCodec(table.info.key_schema).encode_values(("h",))
         assert [outcome(can_move(view, key, most)) for most in (7000, 9000)] == [False, True]

@@ -37,7 +37,7 @@ def filled(directory: Path) -> marble.Database:
     rows = pa.table({"id": range(ROWS), "n": range(BASE, BASE + ROWS)})
     db = marble.open(directory)
     db.create_table("t", rows.schema, ["id"]).write(rows)
-    db._backend.node.snapshot().result(WAIT_S)
+    db._router.host.catalog.node.snapshot().result(WAIT_S)
     return db
 
 
@@ -47,7 +47,7 @@ def test_it_is_checked_again(tmp_path: Path, read: Callable[[marble.Table], obje
         table = db.table("t")
         read(table)
         flip(tmp_path, BASE + KEY)
-        (cache,) = caches_of([db._backend.node.machine])
+        (cache,) = caches_of([db._router.host.catalog.node.machine])
         cache.expire_checks()
         with pytest.raises(CorruptionError):
             read(table)
@@ -82,7 +82,7 @@ def test_damage_to_the_index_hides_no_rows(tmp_path: Path, part: str) -> None:
         table = db.table("t")
         right = {name: read(table) for name, read in INDEX_READS.items()}
         zero_in_index(tmp_path, part)
-        (cache,) = caches_of([db._backend.node.machine])
+        (cache,) = caches_of([db._router.host.catalog.node.machine])
         cache.expire_checks()
         for name, read in INDEX_READS.items():
             with contextlib.suppress(CorruptionError):

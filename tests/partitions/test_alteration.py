@@ -77,7 +77,7 @@ def test_a_list_keeps_the_name_of_its_items(tmp_path: Path) -> None:
 
 
 def test_partitions_follow_such_a_definition_of_an_older_program(db: marble.Database, orders: Table) -> None:
-    made = db._partitions.alter_table(orders.info, Alteration(widen=pa.schema([SCHEMA.field("price")])))
+    made = db._router.alter_table(orders.info, Alteration(widen=pa.schema([SCHEMA.field("price")])))
     found = db.table("orders")
     assert found.info.id == made.id > orders.info.id
     found.write(rows(*range(10)))
@@ -186,7 +186,7 @@ def test_partitions_wait_for_no_alteration_whose_caller_is_gone(
         table = db.create_table("t", pa.schema([("k", pa.int64()), ("n", pa.int64())]), ["k"], partitions=PARTITIONS)
         catalog, large = db._partitions.catalog, pa.table({"k": range(20), "n": [2**53 + 1] * 20})
         number = catalog.alter_jointly(table.info, 0, None)
-        db._partitions._promise(table.info, number, Alteration(widen=pa.schema([("n", pa.float64())])))
+        db._router._promise(table.info, number, Alteration(widen=pa.schema([("n", pa.float64())])))
         with pytest.raises(UsageError, match=r"which does not hold every whole number.*altered so at this moment"):
             table.write(large)
 

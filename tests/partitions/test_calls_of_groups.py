@@ -39,7 +39,7 @@ def endpoint(make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPat
     with marble.connect(f"grpc://{found}") as db:
         db.tables()
         for _ in range(20):
-            open_session(db._backend._client(found), time.monotonic() + WAIT_S)
+            open_session(db._router.cluster._client(found), time.monotonic() + WAIT_S)
     return found
 
 

@@ -135,7 +135,7 @@ def test_who_waits_gets_what_is_written_until_somebody_closes(table: marble.Tabl
 @pytest.mark.parametrize("timeout_s", [None, 3600])
 def test_what_nobody_has_any_more_ends(db: marble.Database, table: marble.Table, timeout_s: float | None) -> None:
     def watched() -> int:
-        return sum(requests.driver.replicator.watchers for requests in db._backend.node._requests.values())
+        return sum(requests.driver.replicator.watchers for requests in db._router.host.catalog.node._requests.values())
 
     changes = table.changes(timeout_s=timeout_s)
     assert not followers()

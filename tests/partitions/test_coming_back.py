@@ -111,7 +111,7 @@ def test_a_node_tells_of_the_files_that_a_partition_lacks(tmp_path: Path) -> Non
     with marble.open(tmp_path, snapshot_distance=1) as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=1)
         table.write(rows(0, ROWS))
-        db._backend.node.snapshot(table.info.group(0)).result(WAIT_S)
+        db._router.host.catalog.node.snapshot(table.info.group(0)).result(WAIT_S)
         assert db.status()["damaged_files"] == 0
     file = max((tmp_path / "tables").glob("*.arrow"), key=lambda each: each.stat().st_size)
     with file.open("r+b") as opened:

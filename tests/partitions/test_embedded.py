@@ -197,7 +197,7 @@ def test_without_one_it_is_said_what_is_missing(guarded: Callable[[bool], list[m
 
 def test_a_node_says_how_it_stands_while_groups_begin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with marble.open(tmp_path) as db:
-        node = db._backend.node
+        node = db._router.host.catalog.node
         ask = node._engine.ask
 
         def ask_late(question: Callable[[], object]) -> object:

@@ -54,7 +54,7 @@ def test_a_scan_at_one_moment_has_rows_of_one_time_all_or_not_at_all(tmp_path: P
 def test_who_has_missed_only_such_entries_goes_on_when_the_log_has_lost_them(tmp_path: Path, follows: bool) -> None:
     with marble.open(tmp_path, changes_bytes_max=0) as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=1, ttl=1, ttl_column="at")
-        node, group = db._backend.node, table.info.group(0)
+        node, group = db._router.host.catalog.node, table.info.group(0)
         table.write({"id": 0, "at": None})
         with table.changes() as early, contextlib.ExitStack() as stack:
             behind = early.index
@@ -92,7 +92,7 @@ def test_nor_do_a_scan_at_one_moment_and_a_failed_transaction_spoil_a_position(t
         for id_ in range(4):
             with pytest.raises(marble.ConditionError):
                 delete_unless_there(id_)
-        db._backend.node.shorten_log(60)
+        db._router.host.catalog.node.shorten_log(60)
         assert list(table.changes(position, timeout_s=0)) == []
 
 

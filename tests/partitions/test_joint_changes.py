@@ -247,7 +247,7 @@ def test_what_only_deletes_does_so_in_all_partitions_or_none(make_cluster: Calla
         away = next(place for place in db.partitions("accounts") if place.nodes == (cluster.follower(),))
         left = [owner for owner in OWNERS if table.partition_of(owner) != away.number]
         cluster.stop_node(away.nodes[0])
-        db._partitions.timeout_s = db._partitions._write_s = 1.0
+        db._router.timeout_s = db._partitions._write_s = 1.0
 
         def delete() -> None:
             if how == "sql":
@@ -258,7 +258,7 @@ def test_what_only_deletes_does_so_in_all_partitions_or_none(make_cluster: Calla
 
         with pytest.raises((marble.UnavailableError, marble.OutcomeUnknownError)):
             delete()
-        db._partitions.timeout_s = 30.0
+        db._router.timeout_s = 30.0
         assert table.get_many(left)["money"].to_pylist() == [MONEY] * len(left)
 
 

@@ -78,7 +78,7 @@ def test_so_does_one_without_a_cluster_until_the_time_is_over_or_the_space_is_as
     tmp_path: Path, end: str
 ) -> None:
     with marble.open(tmp_path) as db:
-        node = db._backend.node
+        node = db._router.host.catalog.node
         table = db.create_table("t", SCHEMA, ["id"], partitions=PARTITIONS, keep_before=True)
         with table.changes(before=True) as slow:
             position = slow.index
@@ -104,7 +104,7 @@ def test_one_who_begins_while_the_last_changes_go_is_told_of_the_drop_and_not_to
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, found: str
 ) -> None:
     with marble.open(tmp_path) as db:
-        node = db._backend.node
+        node = db._router.host.catalog.node
         table = db.create_table("t", SCHEMA, ["id"], partitions=1)
         with table.changes() as first:
             position = first.index
@@ -134,7 +134,7 @@ def test_so_does_one_of_tables_that_lie_together(tmp_path: Path) -> None:
             beside.alter(add={"more": pa.int64()})
             altered = db.table("beside")
             db.drop_table("beside")
-            write_and_drop(table, db, [db._backend.node])
+            write_and_drop(table, db, [db._router.host.catalog.node])
             steps = [*slow]
         assert told(step["t"] for step in steps if "t" in step) == ([*range(100)], [*range(PARTITIONS)])
         for batches in ((step["beside"] for step in steps if "beside" in step), altered.changes(since=position)):
@@ -156,7 +156,7 @@ def test_rows_that_moved_before_the_drop_are_no_changes(make_cluster: Callable[.
 @pytest.mark.parametrize("followed", [False, True])
 def test_one_snapshot_frees_the_log_of_dropped_partitions(tmp_path: Path, followed: bool) -> None:
     with marble.open(tmp_path, changes_bytes_max=0) as db:
-        node = db._backend.node
+        node = db._router.host.catalog.node
         table = db.create_table("t", SCHEMA, ["id"], partitions=PARTITIONS)
         table.write(rows(0, 50_000))
         if followed:

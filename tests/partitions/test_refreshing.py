@@ -47,5 +47,5 @@ def test_sessions_in_many_partitions_hold_nobody_up_who_closes(
     with marble.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
         db.create_table("orders", SCHEMA, ["id"], partitions=8).write(rows(0, 100))
         assert isinstance(db._backend, ClusterClient)
-        db._backend._tracker.presence.farewell_s = farewell_s
+        db._router.cluster._tracker.presence.farewell_s = farewell_s
     assert acted.count("close_session") == ended, "that of the catalog, and one for each partition"

@@ -86,8 +86,8 @@ def refused(call):
 endpoint = sys.argv[1].removeprefix("grpc://")
 with marble.connect(sys.argv[1], timeout_s=1) as db:
     refused(db.status)
-    db._backend._clients.pool.get(endpoint)
-    db._backend._clients.renew(endpoint)  # As after a break: gRPC would end with its only channel.
+    db._router.cluster._clients.pool.get(endpoint)
+    db._router.cluster._clients.renew(endpoint)  # As after a break: gRPC would end with its only channel.
     refused(db.status)
 with marble.connect(sys.argv[1]) as db:
     print(db.tables())

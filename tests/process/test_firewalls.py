@@ -60,7 +60,7 @@ def play(cluster: Cluster) -> None:
             """Those to the leader, of its replicator, and of its heartbeats."""
             leader = cluster.leader()
             node = cluster.servers[leader].backend.node
-            found = {db._backend._call_streams.at(cluster.config.endpoints[leader])}
+            found = {db._router.cluster._call_streams.at(cluster.config.endpoints[leader])}
             found |= {link._control._stream for link in node._transport._peers.links.values()}
             return {*found, *node.replication._streams.copy().values()} - {None}
 

@@ -58,7 +58,7 @@ def test_kills_leave_nothing_for_ever(tmp_path: Path) -> None:
 
 def _strangers(db: marble.Database, root: Path) -> set[str]:
     """Files that belong to no snapshot, and what was being written; the log's spare segments are of use."""
-    stores = db._backend.node.checkpoints._stores
+    stores = db._router.host.catalog.node.checkpoints._stores
     known = {store.contents.path(name) for store in stores for name in store.kept()}
     found = [f"{folder}/{path.name}" for folder in ("snapshots", "tables") for path in (root / folder).iterdir()]
     table_files = [path for path in found if path.startswith("tables/") and not path.endswith("-outcomes")]

@@ -392,7 +392,7 @@ def test_a_worker_begins_with_all_sales_that_there_are(
         for start in range(0, len(sales), 100):
             table.write(sales[start : start + 100])
         for number in range(table.partitions):
-            db._backend.node.snapshot(table.info.group(number)).result(DEADLINE_S)
+            db._router.host.catalog.node.snapshot(table.info.group(number)).result(DEADLINE_S)
         with pytest.raises(marble.UsageError, match="not kept"):
             table.partition(0).changes(since=0)
 

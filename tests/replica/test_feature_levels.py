@@ -46,7 +46,7 @@ def test_a_snapshot_keeps_the_level() -> None:
 def test_the_leader_writes_the_level_into_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with marble.open(tmp_path) as db:
         db.create_table("a", SCHEMA, ["k"])
-        assert db._backend.machine.feature_level == FIRST_TABLE_LEVEL
+        assert db._router.host.catalog.machine.feature_level == FIRST_TABLE_LEVEL
         for name in "bcde":
             db.create_table(name, SCHEMA, ["k"])
     monkeypatch.delattr("marble.replica.driver.creation_level")  # Replay has only the entries.

@@ -134,7 +134,7 @@ def test_a_database_that_is_collected_in_a_callback_gives_its_directory_back(tmp
     held, caller = [marble.open(tmp_path)], threading.current_thread()
     held.append(held[0].create_table("t", SUMS, ["id"]))
     sent, gone = threading.Event(), threading.Event()
-    held[0]._backend.node._engine._inbox.put(lambda: sent.wait(WAIT_S))
+    held[0]._router.host.catalog.node._engine._inbox.put(lambda: sent.wait(WAIT_S))
 
     def forget(_: Future[int]) -> None:
         assert threading.current_thread() is not caller

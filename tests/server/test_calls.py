@@ -325,7 +325,7 @@ def test_rights_count_for_look_ups(tmp_path: Any) -> None:
                     lambda: stolen.scan(limit=1).to_table(),
                 ):
                     assert db.table("mine").get(1) is not None
-                    db._backend._small_reads._places.clear()  # Else the last refusal keeps it from asking by a call.
+                    db._router.cluster._small_reads._places.clear()  # Else the last refusal keeps it from asking by a call.
                     with pytest.raises(ForbiddenError):
                         forbidden()
                 assert db.table("mine").get(1) is not None
@@ -371,11 +371,11 @@ def test_a_client_asks_who_leads_without_hearing_of_every_table(
     monkeypatch.setattr(Node, "status", noted)
     with connect(shared) as db:
         db.table(table).write(rows(0, 1))
-        db._backend._refresh()
+        db._router.cluster._refresh()
         assert told
         assert not any("table_bytes" in each or "metrics" in each for each in told)
         assert {"table_bytes", "metrics"} <= db.status().keys()
-        assert "metrics" in db._backend.ask("status", b"whatever")
+        assert "metrics" in db._router.cluster.ask("status", b"whatever")
 
 
 @pytest.mark.slow

@@ -303,9 +303,9 @@ def test_a_follower_judges_who_restores_by_his_certificate(tmp_path: Path) -> No
 def test_he_neither_holds_them_nor_reads_what_others_hold(server: marble.RaftServer, db: marble.Database) -> None:
     both = db.tables()
     with marble.connect(f"grpc://{server.endpoint}", token=TENANT) as tenant, contextlib.ExitStack() as query:
-        read = tenant._backend.hold(both, query)
+        read = tenant._router.hold(both, query)
         assert [[*hold.views] for hold in server.backend.node.held_views._groups[0].values()] == [["mine"]]
-        db._backend.hold(both, query)
+        db._router.hold(both, query)
         with pytest.raises(ForbiddenError):
             read(db.table("theirs").info, ScanRequest())
 
@@ -329,7 +329,7 @@ def test_a_wait_for_a_lease_needs_the_right_to_write_and_seconds(
     with marble.connect(f"grpc://{server.endpoint}", token=READER) as reader:
         # The client asks again with its token of now.
         with pytest.raises(marble.UnavailableError, match="by a call of its own"):
-            reader._backend._call_streams.at(server.endpoint).await_lease(0, b"{}").result(WAIT_S)
+            reader._router.cluster._call_streams.at(server.endpoint).await_lease(0, b"{}").result(WAIT_S)
         assert "this call needs write access" in caplog.text
         with pytest.raises(ForbiddenError):
             reader.lease("held").__enter__()

@@ -179,7 +179,7 @@ def test_who_follows_an_altered_table_stays_with_the_leader(
     old.alter(add={"note": pa.string()})
     last = old.write({**ROW, "note": "n"})
     assert sum(batch.num_rows for batch in old.changes(first - 1, until=last)) >= 2
-    assert db._backend._tracker.candidates()[0] == shared.config.endpoints[shared.leader()]
+    assert db._router.cluster._tracker.candidates()[0] == shared.config.endpoints[shared.leader()]
 
 
 @pytest.mark.parametrize("read", ["get", "scan"])

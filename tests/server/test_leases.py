@@ -62,7 +62,7 @@ import sys, marble, marble.client.client
 marble.client.client.LEASE_WAIT_S = 30
 with marble.connect(sys.argv[1]) as db:
     if sys.argv[2] == "by an action":
-        db._backend._call_streams.close()
+        db._router.cluster._call_streams.close()
     try:
         db.lease(sys.argv[2], ttl_s=600).__enter__()
     except KeyboardInterrupt:
@@ -169,7 +169,7 @@ def test_who_waits_costs_the_node_no_call_and_holds_up_no_other(make_cluster: Ca
             waits = [pool.submit(wait) for _ in range(40)]
             port = cluster.servers[cluster.leader()]._running.flight
             eventually(lambda: waiting("quiet") == 40 and port._calls < 10, "all in line, on one stream")
-            assert db._backend._call_streams.at(db._backend._tracker.leader).silent_s == 0
+            assert db._router.cluster._call_streams.at(db._router.cluster._tracker.leader).silent_s == 0
         assert [each.result(WAIT_S) for each in waits] == [None] * 40
 
 
@@ -279,7 +279,7 @@ def test_leases_survive_restarts_and_snapshots(tmp_path: Path) -> None:
         old.__enter__()
         db.create_table("leases", ROWS, ["k"])  # the name of a user's table has nothing to do with them
         silence(old)
-        db._backend.node.snapshot().result(WAIT_S)  # type: ignore[attr-defined]
+        db._router.host.catalog.node.snapshot().result(WAIT_S)  # type: ignore[attr-defined]
     with marble.open(tmp_path / "db") as db:
         with pytest.raises(UnavailableError, match="held by another"), db.lease("kept", timeout_s=0.1):
             pass

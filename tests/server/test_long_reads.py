@@ -124,7 +124,7 @@ def test_nothing_is_held_for_who_has_stopped_waiting(
 
     monkeypatch.setattr(Actions, "do", late)
     with pytest.raises(UnavailableError):
-        db._backend.ask_one(cluster.config.endpoints[1], "hold_tables", b'{"ids":[]}', 3)
+        db._router.cluster.ask_one(cluster.config.endpoints[1], "hold_tables", b'{"ids":[]}', 3)
     assert done.wait(WAIT_S)
     assert holds(cluster) == 0
 
@@ -256,7 +256,7 @@ def test_a_scan_that_is_given_up_blames_no_connection(db: marble.Database, monke
     with contextlib.ExitStack() as stack:
         stack.callback(over.set)
         for _ in range(40):
-            reader, batches = db._backend._begin_scan(info, ScanRequest())
+            reader, batches = db._router.cluster._begin_scan(info, ScanRequest())
             (timer := threading.Timer(0.003, reader.cancel)).start()
             stack.callback(timer.join)
             with pytest.raises(UnavailableError, match="no more rows"):

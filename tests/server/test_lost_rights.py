@@ -180,7 +180,7 @@ def test_small_calls_get_their_stream_soon_after_a_good_token(
     file, endpoint = tmp_path / "token", node.url.removeprefix("grpc://")
     file.write_text("unknown-0123456789")
     with marble.connect(node.url, token_file=file) as db:
-        streams = db._backend._call_streams
+        streams = db._router.cluster._call_streams
         assert streams.at(endpoint) is None
         file.write_text(ADMIN)
         eventually(lambda: streams.at(endpoint), "a stream")

@@ -55,7 +55,7 @@ def test_their_writes_share_the_stream_to_the_next_leader(make_cluster: Callable
         former = cluster.leader()
         cluster.servers[former].transfer_leadership(former % 3 + 1)
         tables[0].write({"id": 1, "name": "after"})
-        db._backend._locate(time.monotonic() + WAIT_S, True)
+        db._router.cluster._locate(time.monotonic() + WAIT_S, True)
         with mock.patch.object(WriteStream, "_go_alone", autospec=True, side_effect=WriteStream._go_alone) as alone:
             for table in tables:
                 table.write({"id": 1, "name": "after"})
@@ -95,14 +95,14 @@ def test_a_catalog_that_is_as_it_was_is_not_written_or_read_again(
             patch.delattr("marble.transport.wire.tables.decode_table_info")
             assert db.tables() == before
         db.create_index(table, ["name"])
-        assert [info.indexes for info in db._backend.tables() if info.name == table] == [(("name",),)]
+        assert [info.indexes for info in db._router.tables() if info.name == table] == [(("name",),)]
         db.table(table).alter(add={"more": pa.int8()})
         assert "more" in db.sql(f"select * from {table}").schema.names
 
 
 def copy_of_a_snapshot(db: marble.Database, path: Path) -> None:
     """A checkpoint alone would have the log."""
-    db._backend.node.snapshot().result(WAIT_S)  # type: ignore[attr-defined]
+    db._router.host.catalog.node.snapshot().result(WAIT_S)  # type: ignore[attr-defined]
     db.checkpoint(path)
 
 

@@ -36,7 +36,7 @@ def test_one_of_them_looks_for_the_leader(shared: Cluster, table: str, monkeypat
         read = db.table(table)
         read.write(rows(0, 1))
         row = by_call(lambda: read.get(0))
-        reads = read._backend._small_reads
+        reads = read._router.cluster._small_reads
         leader, searches, callers = reads._tracker.leader, [], []
 
         def locate(_: float) -> None:
@@ -95,7 +95,7 @@ def test_who_waits_for_a_leader_holds_up_no_local_read_and_others_for_half_of_th
     shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with connect(shared) as db:
-        found, reads, waits = db.table(table), db._backend._small_reads, []
+        found, reads, waits = db.table(table), db._router.cluster._small_reads, []
         found.write(rows(0, 1))
         eventually(lambda: found.get(0, consistency="local"), "the row")
         taken = SimpleNamespace(acquire=lambda blocking, timeout: bool(waits.append(timeout)))
@@ -106,7 +106,7 @@ def test_who_waits_for_a_leader_holds_up_no_local_read_and_others_for_half_of_th
         assert found.scan(consistency="local").to_table().to_pylist() == [found.get(0, consistency="local")]
         assert not waits
         assert found.get(0) is not None
-        assert 0 < max(waits) <= db._backend.timeout_s / 2
+        assert 0 < max(waits) <= db._router.timeout_s / 2
 
 
 @pytest.mark.slow

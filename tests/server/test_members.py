@@ -50,7 +50,7 @@ class Load(Writer):
 
     def knows(self, endpoints: Collection[str]) -> bool:
         """Whether the client has learnt of all these nodes."""
-        return set(endpoints) <= set(self._backend._tracker.learnt)
+        return set(endpoints) <= set(self._router.cluster._tracker.learnt)
 
 
 def settled(cluster: Cluster, voters: Sequence[int], learners: tuple[int, ...] = ()) -> None:
@@ -112,7 +112,7 @@ def test_who_only_looked_for_tables_finds_them_and_their_partitions_when_its_fir
     spread.write(rows(0, 10))
     with marble.connect(f"grpc://{cluster.config.endpoints[1]}", timeout_s=WAIT_S) as db:
         db.table("spread")
-        eventually(lambda: len(db._backend._tracker.candidates()) == 3, "the client to learn of the other nodes")
+        eventually(lambda: len(db._router.cluster._tracker.candidates()) == 3, "the client to learn of the other nodes")
         cluster.stop_node(1)
         assert db.table("spread").count_rows() == 10
 
@@ -125,8 +125,8 @@ def test_nodes_of_which_only_partitions_have_told_serve_the_whole_client(
     cluster.servers[cluster.leader()].database.create_table("spread", SCHEMA, ["id"], partitions=2)
     with marble.connect(f"grpc://{cluster.config.endpoints[1]}", timeout_s=WAIT_S) as db:
         db.table("spread").write(rows(0, 10))
-        db._backend._tracker.learn_all([])  # As if the others had joined since it last asked.
-        db._backend._tracker.leader = None
+        db._router.cluster._tracker.learn_all([])  # As if the others had joined since it last asked.
+        db._router.cluster._tracker.leader = None
         cluster.stop_node(1)
         assert [info.name for info in db.tables()] == ["spread"]
 

@@ -103,7 +103,7 @@ def write(value: str) -> None:
     with marble.open("db") as db:
         table = db.create_table("t", pa.schema({"k": pa.int64(), "v": pa.string()}), ["k"], exist_ok=True)
         table.write(pa.table({"k": range(2000), "v": [value * 100] * 2000}))
-        db._backend.node.snapshot(0).result(30)
+        db._router.host.catalog.node.snapshot(0).result(30)
 
 
 def restored(url: str) -> str:

@@ -122,7 +122,7 @@ def test_it_stays_with_the_restored_cluster(tmp_path: Path, last: str) -> None:
             restore(tmp_path / "backup", tmp_path / name, cluster_id=name, nodes={1: endpoint})
         with running(tmp_path / "second", endpoint, "second"):
             # Who led a moment ago is not asked who he is.
-            eventually(lambda: not db._backend._tracker.is_fresh(endpoint), "the time that a real restore takes")
+            eventually(lambda: not db._router.cluster._tracker.is_fresh(endpoint), "the time that a real restore takes")
             prices.write({"k": 1, "price": 1})
         with running(tmp_path / last, endpoint, last), pytest.raises(MarbleError):
             prices.write({"k": 2, "price": 2})

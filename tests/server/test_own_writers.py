@@ -118,9 +118,9 @@ def test_each_sum_counts_once_while_the_lead_comes_and_goes(make_cluster: Callab
 
 def test_all_writers_get_their_reply_after_the_disk_has_hung(tmp_path: Path) -> None:
     with marble.open(tmp_path) as db, ThreadPoolExecutor(THREADS) as threads:
-        table, log = db.create_table("t", SCHEMA, ["id"]), db._backend.replica.driver.raft.log
+        table, log = db.create_table("t", SCHEMA, ["id"]), db._router.host.catalog.replica.driver.raft.log
         last = log.last_index
-        with db._backend.node._log.appender:
+        with db._router.host.catalog.node._log.appender:
             written = [threads.submit(table.write, rows([key], key)) for key in range(THREADS)]
             eventually(lambda: log.last_index == last + THREADS, "their entries")
         assert sorted(each.result(WAIT_S) for each in written) == [*range(last + 1, last + THREADS + 1)]
@@ -131,7 +131,7 @@ def test_nobody_waits_beyond_his_time_behind_one_who_hangs_at_the_disk(tmp_path:
     with marble.open(tmp_path) as db, ThreadPoolExecutor(THREADS) as threads:
         table = db.create_table("t", SCHEMA, ["id"])
         eventually(lambda: table._writer.write(rows([0], 0), WAIT_S), "the short way")
-        with db._backend.node._log.appender:
+        with db._router.host.catalog.node._log.appender:
             written = [threads.submit(table._writer.write, rows([key], key), 0.01) for key in range(THREADS)]
             eventually(lambda: sum(each.done() for each in written) >= THREADS - 1, "writers who give up")
             assert {type(each.exception()) for each in written if each.done()} == {OutcomeUnknownError}

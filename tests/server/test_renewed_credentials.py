@@ -59,7 +59,7 @@ def test_a_client_goes_on_when_ca_and_certificates_are_others(
         mine.pair("client", issue(authority("second"), ("someone",), serves=False))
         assert db.tables() == []
         # A connection that breaks is made anew with them.
-        db._backend._clients.renew(server.endpoint)  # type: ignore[attr-defined]
+        db._router.cluster._clients.renew(server.endpoint)  # type: ignore[attr-defined]
         assert db.tables() == []
 
 

@@ -81,7 +81,7 @@ def test_a_moment_in_a_gap_is_refused(tmp_path: Path, capsys: pytest.CaptureFixt
                 table.write(rows(f"{part}.{number}" * 1000, 100))
                 if number == 10:
                     when = moment()
-            db._backend.node.snapshot(0).result(WAIT_S)
+            db._router.host.catalog.node.snapshot(0).result(WAIT_S)
         backup(source, f"file://{place}")
     assert main(["restore", str(place), str(tmp_path / "then"), "--at", _said(when)]) == 2
     assert "goes back to" in capsys.readouterr().err

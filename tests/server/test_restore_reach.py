@@ -35,7 +35,7 @@ def forget_past(db: marble.Database, table: marble.Table) -> None:
     """Of its first partition."""
     for _ in range(3):
         table.write(rows("later" * 1000))
-        db._backend.node.snapshot(table.info.group(0)).result(WAIT_S)
+        db._router.host.catalog.node.snapshot(table.info.group(0)).result(WAIT_S)
 
 
 @pytest.fixture(params=["directory", "repository"])

@@ -439,7 +439,7 @@ def test_a_look_up_of_large_rows_leaves_the_stream_to_others(shared: Cluster) ->
         table.write({"id": 1, "name": "x" * (1 << 20)})
         assert by_call(lambda: table.get_many([1] * 8)).num_rows == 8
         keys = pa.record_batch([[1] * 20], schema=table.info.key_schema)
-        assert db._backend._small_reads.get_many(table.info, keys, "linearizable") is None
+        assert db._router.cluster._small_reads.get_many(table.info, keys, "linearizable") is None
         assert table.get_many(keys)["name"].to_pylist() == ["x" * (1 << 20)] * 20
 
 

@@ -365,4 +365,4 @@ def test_changes_that_the_leader_has_purged_come_from_another_node(
     cache = shared.servers[shared.leader()].backend.node.feed.cache
     monkeypatch.setattr(cache, "first_index", lambda group: last + 1)
     assert [batch[INDEX].to_pylist() for batch in followed.changes(since, until=last)] == [[last]]
-    assert db._backend._tracker.leader == shared.config.endpoints[shared.leader()]
+    assert db._router.cluster._tracker.leader == shared.config.endpoints[shared.leader()]

@@ -206,7 +206,7 @@ def test_a_table_that_was_altered_takes_what_it_took_before(tmp_path: Path, name
         table = db.create_table(name, first, ["k"], **KINDS[name])
         table.write({"k": 1, "total": 1, "old": "a", "gone": True})
         table.alter(add={"state": pa.string()}, default={"state": "new"}, drop=["gone"])
-        db._partitions.alter_table(table.info, Alteration(rename=(("old", "old"),)))  # An older program did that.
+        db._router.alter_table(table.info, Alteration(rename=(("old", "old"),)))  # An older program did that.
         table.alter(rename={"old": "text"}, widen={"total": pa.float64()})
         schema = table.schema
         db.checkpoint(tmp_path / "backup")
