@@ -42,6 +42,7 @@ from marble.runtime.threads import check_real
 from marble.transport.link.pool import GroupClients
 from marble.transport.stream.limits import FIRST_ATTEMPT_S
 from marble.transport.wire.acks import sequence_start
+from marble.transport.wire.errors import is_refusal
 from marble.transport.wire.json_values import encode_json
 from marble.transport.wire.tables import (
     decode_table_info,
@@ -252,4 +253,19 @@ class RemotePartition(RemoteGroup):
         if not status["leader_id"] or status.get("lacks_space"):
             # It may never hear that the partition has left it: another one is asked next.
             self._tracker.refused(endpoint)
+        return status if status["role"] == "leader" else self._leader_status(status["leader_endpoint"]) or status
+
+    def _leader_status(self, endpoint: str | None) -> dict[str, Any] | None:
+        """None unless the node at `endpoint` answers and leads. A follower may still list members that have left."""
+        if not endpoint or self._tracker.is_silent(endpoint):
+            return None
+        try:
+            status = as_object(self._action(endpoint, "status", b"", PROBE_TIMEOUT_S))
+        except MarbleError as error:
+            if isinstance(error, UnavailableError) and not is_refusal(error):
+                self._tracker.fell_silent(endpoint)
+            return None
+        if status["role"] != "leader":
+            return None
+        self._tracker.leader = endpoint
         return status

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import pyarrow as pa
 
 from marble._core.rows import KeyCodec
-from marble.errors import UnavailableError, UsageError
+from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.model.key_ranges import KeyRanges
 from marble.model.partition_tables import as_there
 from marble.model.partitioning import Partitioning
@@ -193,13 +193,23 @@ class TablePartitions:
             return PartitionPlace(number, plan.voters[number], None, None), None
 
         def ask(number: int, part: GroupRoute) -> tuple[PartitionPlace, int | None]:
-            status = part.group.status()
+            status = _latest_status(part.group)
             place = PartitionPlace(
                 number, tuple(status["members"]), status["leader_id"] or None, status["leader_endpoint"]
             )
             return place if place.nodes else planned(number)[0], bytes_there(part, status)
 
         return self.ask_all(plan.count, ask, planned)
+
+
+def _latest_status(group: Group) -> dict[str, Any]:
+    """The leader's status, if it answers. The own replica learns of a change of members up to a heartbeat later."""
+    status = group.status()
+    if group.host is not None and group.remote is not None and status["leader_id"] and status["role"] != "leader":
+        with contextlib.suppress(MarbleError), within(CONFIRM_S):
+            if (other := group.remote.status())["role"] == "leader":
+                return other
+    return status
 
 
 def bytes_there(part: GroupRoute, status: Mapping[str, Any]) -> int:
