@@ -31,9 +31,11 @@ from marble.lsm.compaction import CompactionPolicy
 from marble.lsm.files import CACHE_BYTES_MAX, TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
+from marble.node.host import NodeHost
 from marble.node.local_replica import LocalReplica
 from marble.node.node import GROUP, Node
 from marble.node.options import NodeOptions
+from marble.router.router import Router
 from marble.runtime.env import SystemFiles
 
 NEVER: Final = 1 << 40
@@ -76,7 +78,7 @@ class Marble:
         self.machine = machine
         self.node = Node(options, files, {GROUP: machine})
         self.node.start()
-        self.database = Database(LocalReplica(self.node, machine))
+        self.database = Database(Router(NodeHost(LocalReplica(self.node, machine)), None))
         self.table = self.database.create_table("t", SCHEMA, ["k"], exist_ok=True)
 
     def other(self, form: Form) -> Marble:

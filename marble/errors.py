@@ -6,6 +6,7 @@ leaf the name under which it crosses the wire, so that a remote call raises the 
 
 from __future__ import annotations
 
+import enum
 import re
 from typing import Any, ClassVar, Final, Self, cast
 
@@ -29,10 +30,31 @@ LIMITS: Final = {
 _NAMED_LIMIT: Final = re.compile(rf"\(limit: ({'|'.join(LIMITS)})\)")
 
 
+class Reason(enum.StrEnum):
+    """Causes on which marble's own code acts. They cross the wire beside the code, so that no branch needs a message."""
+
+    TABLE_DROPPED = enum.auto()
+    TABLE_DIFFERS = enum.auto()
+    TABLE_HAS_ROWS = enum.auto()
+    ALTERED_BY_OTHERS = enum.auto()
+    CHANGES_PURGED = enum.auto()
+    TIMESTAMP_PASSED = enum.auto()
+    OTHER_CLUSTER = enum.auto()
+    CANNOT_LEAD = enum.auto()
+    ENTRY_TOO_LARGE = enum.auto()
+    MESSAGE_TOO_LARGE = enum.auto()
+
+
 class MarbleError(Exception):
     """Base of all errors that marble raises on purpose."""
 
     code: ClassVar[str] = "marble"
+    reason: Reason | None = None
+
+    def because(self, reason: object) -> Self:
+        """This error with a `Reason`, or the name of one. Anything else is ignored, since it may come from the wire."""
+        self.reason = Reason(reason) if isinstance(reason, str) and reason in Reason else None
+        return self
 
 
 class UsageError(MarbleError, ValueError):

@@ -282,6 +282,23 @@ class ClientWrites:
     def write(self, writes: Iterable[tuple[int, int, int, int, int, int, pa.RecordBatch]]) -> None:
         """Take writes, each with line, session, sequence, group, table, whether the line begins, and rows."""
 
+    def call(
+        self,
+        number: int,
+        queue: int,
+        begins: bool,
+        session: int,
+        sequence: int,
+        group: int,
+        table: int,
+        kind: int,
+        payload: pa.Buffer,
+    ) -> None:
+        """Take a call with these fields of its header."""
+
+    def take_call_answers(self) -> tuple[bytes, bool]:
+        """The answers as they are sent; and whether writes are still pending."""
+
     def flush(self) -> None:
         """Send and sync what was taken."""
 

@@ -66,7 +66,7 @@ class Pending:
 
 @final
 class Request(Pending):
-    """A change of one group: rows, keys, or the payload of an entry.
+    """A change of one group: rows, keys, the payload of an entry, or whatever its links take that has a ``size``.
 
     Parameters
     ----------
@@ -83,7 +83,7 @@ class Request(Pending):
         queue: WriteQueue,
         kind: int,
         table_id: int,
-        data: pa.RecordBatch | pa.Buffer,
+        data: pa.RecordBatch | pa.Buffer | Any,
         route: object = None,
         batching: PlainTable | None = None,
         key: object = None,
@@ -109,10 +109,13 @@ class Procedure(Pending):
 class Sequencer:
     """Starts changes in order, each with a deadline of `timeout_s` seconds.
 
-    Without `by_key`, all changes may run beside each other, `running_max` at a time.
+    Without `by_key`, all changes may run beside each other, `running_max` at a time. `clock` replaces ``time.monotonic``
+    for callers that do not block.
     """
 
-    def __new__(cls, timeout_s: float, *, by_key: bool = True, running_max: int = ...) -> Self: ...
+    def __new__(
+        cls, timeout_s: float, *, by_key: bool = True, running_max: int = ..., clock: Callable[[], float] | None = None
+    ) -> Self: ...
     @property
     def count(self) -> int:
         """Of the changes that are not done."""

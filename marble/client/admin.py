@@ -13,8 +13,7 @@ from typing import Any
 
 from marble.client.client import ClientOptions, ClusterClient
 from marble.config import parse_url
-from marble.errors import ProtocolError, UnavailableError, UsageError
-from marble.model.refusals import CANNOT_LEAD
+from marble.errors import ProtocolError, Reason, UnavailableError, UsageError
 from marble.transport.security.credentials import credentials_for
 from marble.transport.wire.json_values import encode_json
 from marble.types import Change, Members, Transition
@@ -139,7 +138,7 @@ class ClusterAdmin:
         try:
             self._backend.order("transfer_leadership", encode_json({"to": to}))
         except UsageError as error:
-            if CANNOT_LEAD in str(error):
+            if error.reason is Reason.CANNOT_LEAD:
                 raise UnavailableError(str(error)) from None
             raise
 

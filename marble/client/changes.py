@@ -28,8 +28,8 @@ from marble.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
-from marble.model.changes import ChangesRequest, FeedEnded, FetchKind, is_too_old
-from marble.model.refusals import is_dropped
+from marble.model.changes import ChangesRequest, FeedEnded, FetchKind
+from marble.model.refusals import is_dropped, is_too_old
 from marble.router.subscription import Fetch, Fetches
 from marble.runtime import forks
 from marble.runtime.deadlines import until, within

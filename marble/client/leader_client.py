@@ -18,12 +18,14 @@ from typing import Any, Final
 import pyarrow.flight as fl
 
 from marble._core.threads import acquired
+from marble.client.timeouts import FIRST_ATTEMPT_S, HASTY_S, SLOW_BYTES_PER_S
 from marble.errors import (
     ForbiddenError,
     MarbleError,
     NotLeaderError,
     OutcomeUnknownError,
     ProtocolError,
+    Reason,
     SessionExpiredError,
     UnauthenticatedError,
     UnavailableError,
@@ -32,11 +34,9 @@ from marble.model.refusals import is_of_stranger
 from marble.model.sessions import SESSION_ANSWERS_MAX
 from marble.router.connections import RETRIED
 from marble.runtime.deadlines import left_s, until
-from marble.transport.stream.limits import FIRST_ATTEMPT_S, HASTY_S, SLOW_BYTES_PER_S
 from marble.transport.wire.acks import Stamp, sequence_start
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.errors import (
-    SEND_SMALLER,
     STREAM_ERRORS,
     TOO_LONG_ON_THE_WAY,
     from_flight_error,
@@ -188,11 +188,13 @@ class LeaderClient:
                 unresolved = unresolved or isinstance(error, OutcomeUnknownError)
                 why = unanswered(name, error) if unresolved else error
                 # Once may be an answer that was lost; the second call would have had it.
-                again, too_long = too_long, str(error) == TOO_LONG_ON_THE_WAY
+                again, too_long = too_long, error.reason is Reason.MESSAGE_TOO_LARGE
                 if again and too_long:
                     raise why from None
             except MarbleError as error:
-                unread = isinstance(error, ForbiddenError | UnauthenticatedError) or str(error).endswith(SEND_SMALLER)
+                unread = (
+                    isinstance(error, ForbiddenError | UnauthenticatedError) or error.reason is Reason.MESSAGE_TOO_LARGE
+                )
                 if unresolved and (client is None or unread):
                     raise OutcomeUnknownError(
                         f"{name} was sent, has no answer, and cannot be repeated: {error}"
@@ -277,7 +279,7 @@ def act(
         changes = changes or stamp is not None
         if changes and len(body) >= LONG_BYTES and is_of_proxy(error) and _passes(client):
             # It may also have lost the answer.
-            raise OutcomeUnknownError(TOO_LONG_ON_THE_WAY) from None
+            raise OutcomeUnknownError(TOO_LONG_ON_THE_WAY).because(Reason.MESSAGE_TOO_LARGE) from None
         raise from_flight_error(error, changes=changes, peer=peer) from None
     if len(answers) != 1:
         raise ProtocolError(f"a node answered {name} {len(answers)} times")

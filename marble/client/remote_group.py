@@ -24,6 +24,7 @@ from marble.client.leader_client import (
     open_session,
 )
 from marble.client.remote_reads import RemoteReads
+from marble.client.timeouts import FIRST_ATTEMPT_S
 from marble.errors import (
     MarbleError,
     NotLeaderError,
@@ -40,7 +41,6 @@ from marble.runtime.deadlines import in_time, until, within
 from marble.runtime.main_thread import interruptible
 from marble.runtime.threads import check_real
 from marble.transport.link.pool import GroupClients
-from marble.transport.stream.limits import FIRST_ATTEMPT_S
 from marble.transport.wire.acks import sequence_start
 from marble.transport.wire.errors import is_refusal
 from marble.transport.wire.json_values import encode_json

@@ -31,6 +31,7 @@ from marble.client.leader_client import (
 )
 from marble.client.moving_scan import MovingScan
 from marble.client.small_reads import KEYS_MAX, PLACES_MAX, SmallReads
+from marble.client.timeouts import FIRST_ATTEMPT_S
 from marble.client.watchdog import Leave, OpenScan
 from marble.database import check_scan
 from marble.errors import (
@@ -50,7 +51,6 @@ from marble.model.schema import TableInfo
 from marble.router.connections import AskedKeys, AskedScan, Row
 from marble.runtime.deadlines import in_time, until
 from marble.transport.link.pool import GroupClients
-from marble.transport.stream.limits import FIRST_ATTEMPT_S
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.channel import CONNECT_MS
 from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_refusal

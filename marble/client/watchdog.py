@@ -29,13 +29,13 @@ from marble._core.client import CallStream
 from marble._core.net import Beginning
 from marble.client.endpoints import PROBE_TIMEOUT_S, EndpointTracker
 from marble.client.leader_client import BRIEF, RETRY_WAIT_MIN_S, act, as_object
+from marble.client.timeouts import PROBE_AFTER_S, SILENCE_MAX_S, SLOW_BYTES_PER_S
 from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.model.refusals import is_dropped
 from marble.runtime.deadlines import until
 from marble.runtime.failures import CurrentFailures, attempt
 from marble.runtime.threads import Event, Thread
 from marble.transport.link.pool import GroupClients
-from marble.transport.stream.limits import PROBE_AFTER_S, SILENCE_MAX_S, SLOW_BYTES_PER_S
 from marble.transport.wire.errors import STREAM_ERRORS, is_refusal
 
 Leave = Callable[[], None] | None

@@ -22,7 +22,7 @@ from marble.commands.data_commands import open_place
 from marble.database.divisions import division_beside
 from marble.database.entries import piece_bytes_max
 from marble.database.values import pieces
-from marble.errors import OutcomeUnknownError, UsageError
+from marble.errors import OutcomeUnknownError, Reason, UsageError
 from marble.lsm import payload
 from marble.model.partition_tables import alteration_to
 from marble.model.partitioning import Division
@@ -145,7 +145,7 @@ def _close(table: marble.Table, db: marble.Database, info: TableInfo) -> None:
     try:
         _take_steps(table, db, info, _Target.close)
     except UsageError as error:
-        if restoring.HAS_ROWS not in str(error):
+        if error.reason is not Reason.TABLE_HAS_ROWS:
             raise
         _take_steps(table, db, info, _Target.open)
         raise _WrittenError(
@@ -220,7 +220,7 @@ class _Target:
             else:
                 self._order("restore_rows", self._info.id.to_bytes(8, "little") + rows.to_pybytes())
         except UsageError as error:
-            if batch.num_rows > 1 or "max_entry_size" not in str(error):
+            if batch.num_rows > 1 or error.reason is not Reason.ENTRY_TOO_LARGE:
                 raise
             [key] = batch.select(list(self._info.key)).to_pylist()
             raise UsageError(

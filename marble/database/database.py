@@ -28,7 +28,7 @@ from marble.database.lease import Lease, LeaseKeeper
 from marble.database.partition_leases import CatalogLeases, PartitionLeases
 from marble.database.table import Table
 from marble.database.transaction import Transaction
-from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import OutcomeUnknownError, Reason, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.metadata import metadata_of
@@ -214,7 +214,9 @@ class Database:
         try:
             return self._create(name, stored, key, options, division, replicated, is_found=True)
         except UsageError as error:
-            raise (UsageError(difference(existing, stored, key)) if "exists already" in str(error) else error) from None
+            if error.reason is not Reason.TABLE_DIFFERS:
+                raise
+            raise UsageError(difference(existing, stored, key)) from None
 
     def _create(
         self,

@@ -22,7 +22,7 @@ import pyarrow.types as pt
 
 from marble._core.rows import columns_in, encode_texts
 from marble.database.datafusion_filters import DataFusionFilter
-from marble.database.sql_columns import OTHER_COLUMNS, alike
+from marble.database.sql_columns import alike
 from marble.database.values import cast_rows, is_binary, is_number, is_text
 from marble.errors import UsageError
 from marble.model.batches import Batches, Unbroken, first_rows
@@ -238,7 +238,7 @@ class TableScanner:
             return chosen if chosen.schema.equals(self.projected_schema) else _as_before(chosen, self.projected_schema)
         except (KeyError, ValueError, pa.ArrowException) as error:
             raise UsageError(
-                f"table {self._table!r} {OTHER_COLUMNS} ({error.args[0]}): make that anew, by db.table(name).dataset()"
+                f"table {self._table!r} has other columns than its dataset ({error.args[0]}): make that anew, by db.table(name).dataset()"
             ) from None
 
     def to_batches(self) -> Iterator[pa.RecordBatch]:

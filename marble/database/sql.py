@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 
 from marble.database.rows import OtherTypeError
 from marble.database.sql_changes import AlteredError, Apart, Asking, delete, name_among, update
-from marble.database.sql_columns import OTHER_COLUMNS, alike, in_sql, scan_for_sql
+from marble.database.sql_columns import alike, in_sql, scan_for_sql
 from marble.database.sql_inserts import RepeatedKeyError, append, insert
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
@@ -70,12 +70,15 @@ def run(
 
 def _run_query(router: Router, text: str, parameters: Parameters, ask: Ask) -> pa.Table:
     """Once more if a table was altered between the look at its columns and its scan."""
+    tables = router.tables()
     try:
-        return read(router, router.tables(), text, parameters, ask)
-    except UsageError as error:
-        if OTHER_COLUMNS not in str(error):
+        return read(router, tables, text, parameters, ask)
+    except UsageError:
+        ids = {table.origin: table.id for table in tables}
+        tables = router.tables()
+        if all(ids.get(table.origin, table.id) == table.id for table in tables):
             raise
-    return read(router, router.tables(), text, parameters, ask)
+    return read(router, tables, text, parameters, ask)
 
 
 def run_each(

@@ -11,7 +11,6 @@ import dataclasses
 import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Final
 
 import pyarrow as pa
 import pyarrow.types as pt
@@ -30,9 +29,6 @@ from marble.sql.parameters import DIGITS_MAX
 
 Read = Callable[[TableInfo, ScanRequest], Batches]
 """As `marble.database.Backend.scan`."""
-
-OTHER_COLUMNS: Final = "has other columns than its dataset"
-"""Stands in that error, also when it has passed through DuckDB."""
 
 
 def alike(names: Sequence[str]) -> list[str]:

@@ -16,7 +16,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble.errors import UsageError, check
+from marble.errors import Reason, UsageError, check
 from marble.model.alteration import Alteration, altered
 from marble.model.features import FEW_TABLES_MAX
 from marble.model.partitioning import TABLE_ID_MAX, Partitioning, is_divided_so
@@ -81,7 +81,8 @@ class Catalog:
             divided = is_divided_so(existing.partitioning, partitioning) and at_home
             if same and divided and id_ in (None, existing.origin):
                 return self, existing
-            raise UsageError(f"table {name!r} exists already with another schema, key or options: choose another name")
+            taken = f"table {name!r} exists already with another schema, key or options: choose another name"
+            raise UsageError(taken).because(Reason.TABLE_DIFFERS)
         if len(self.by_name) >= TABLES_MAX:
             raise UsageError(f"table {name!r} cannot be created: there are {TABLES_MAX} tables already; drop one first")
         if few and len(self.by_name) >= FEW_TABLES_MAX:

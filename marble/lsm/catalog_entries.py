@@ -9,7 +9,7 @@ from typing import Final
 
 import pyarrow as pa
 
-from marble.errors import ConditionError, InvariantError, MovedError, UnavailableError, UsageError, check
+from marble.errors import ConditionError, InvariantError, MovedError, Reason, UnavailableError, UsageError, check
 from marble.lsm import payload
 from marble.lsm.held_keys import held
 from marble.lsm.lease_lines import LeaseLines
@@ -21,11 +21,11 @@ from marble.model.key_ranges import CLOSED, KeyRanges, moved
 from marble.model.leases import LEASES, LeaseAction
 from marble.model.machine import Result
 from marble.model.partitioning import Partitioning
-from marble.model.refusals import TABLE_DROPPED
+from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.model.together import partitioning_beside
-from marble.model.whole_numbers import ALTERED_BY_OTHERS, FloatPromise
+from marble.model.whole_numbers import FloatPromise
 from marble.types import CREATIONS, EntryKind
 
 LEASE_HELD_US: Final = 10_000
@@ -100,7 +100,7 @@ class CatalogEntries:
         try:
             return Result(applier(index, table, data))
         except (UsageError, ConditionError, MovedError, UnavailableError) as error:
-            return Result(error_code=error.code, message=str(error))
+            return Result.of_error(error)
 
     def _check_unlocked(self, info: TableInfo) -> None:
         if self._working.is_locked(info):
@@ -198,7 +198,7 @@ class CatalogEntries:
     def _drop_table(self, index: int, table: int, data: pa.Buffer) -> int:
         name = payload.decode_drop_table(data)
         if table and self._working.catalog.get(name).id != table:
-            raise UsageError(f"the table {name!r} {TABLE_DROPPED}, and another one has its name")
+            raise table_dropped(name, ", and another one has its name")
         self._check_unlocked(self._working.catalog.get(name))
         catalog, info = self._working.catalog.drop(name)
         self._working.outcomes.drop(index, info)  # First: who follows it looks there when the catalog lacks it.
@@ -243,7 +243,8 @@ class CatalogEntries:
                 or number < self._working.catalog.next_id
                 or (kept is not None and kept.number >= number)
             ):
-                raise UsageError(f"table {info.name!r} {ALTERED_BY_OTHERS}: try again")
+                busy = f"table {info.name!r} is altered by others at this moment: try again"
+                raise UsageError(busy).because(Reason.ALTERED_BY_OTHERS)
             self._check_unlocked(info)
             altered(info, change, number, index, floats=True)
             tree.view(index, self._applier.time_us).check_floats(change.widen)

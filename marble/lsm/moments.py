@@ -12,9 +12,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from marble._core.apply import TimeGate
-from marble.errors import LimitError, UnavailableError, UsageError
+from marble.errors import LimitError, Reason, UnavailableError, UsageError
 from marble.lsm.history import PublishedState
-from marble.model.requests import MOMENT_OVER
 
 KEPT_US: Final = 30_000_000
 """For how long the state of an announced moment is kept, with its memory and files, if nobody comes for it."""
@@ -54,13 +53,14 @@ class Moments:
             self._announced[time_us] = moment
 
     def wait_for(self, time_us: int) -> Moment:
-        """The state at `time_us`, to come. Raises UsageError if that moment is over: see `marble.model.requests.MOMENT_OVER`."""
+        """The state at `time_us`, to come. Raises UsageError if that moment is over."""
         moment = Moment(time_us)
         with self._lock:
             if time_us in self._announced:
                 return self._announced.pop(time_us)
             if time_us <= (reached_us := self.gate.hold(time_us)):
-                raise UsageError(f"{MOMENT_OVER}: the log's time is {reached_us}, and {time_us} was asked for")
+                over = f"that moment is over: the log's time is {reached_us}, and {time_us} was asked for"
+                raise UsageError(over).because(Reason.TIMESTAMP_PASSED)
             self._awaited.append(moment)
         return moment
 

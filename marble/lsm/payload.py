@@ -33,7 +33,7 @@ import pyarrow as pa
 from marble._core.lsm import encode_parts, encode_step_row, read_step
 from marble._core.raft import decode_payload, encode_payload
 from marble._core.rows import KeyCodec, batch_of_columns, fault_of, first_row
-from marble.errors import ProtocolError, UsageError
+from marble.errors import ProtocolError, Reason, UsageError
 from marble.model.additions import addend_field
 from marble.model.alteration import Alteration, column_numbers, makes_floats
 from marble.model.conditions import BOUNDS, COMPARING, ConditionKind, has_bounds
@@ -612,7 +612,7 @@ def check_entry_size(payload: pa.Buffer, entry_bytes_max: int, what: str) -> Non
         raise UsageError(
             f"{what} takes {payload.size:,} bytes in the log, above max_entry_size={entry_bytes_max:,}: "
             "split it into smaller batches, or raise max_entry_size on all nodes"
-        )
+        ).because(Reason.ENTRY_TOO_LARGE)
 
 
 def decode_rows(payload: pa.Buffer, table: TableInfo) -> pa.RecordBatch:

@@ -92,7 +92,7 @@ def _session(id_: Any, active_us: Any, floor: Any, sequences: Any, indexes: Any,
     numbers = sequences.values.to_numpy()
     known = set(numbers.tolist()) if len(errors) else set()
     for error in errors.as_py():
-        valid = error is not None and error["sequence"] in known and error["code"] in ERROR_CODES
+        valid = error is not None and error["sequence"] in known and str(error["code"]).partition("/")[0] in ERROR_CODES
         _require(valid and error["message"] is not None, "have odd errors")
     bounds = np.concatenate([np.array([floor.as_py()], np.uint64), numbers])
     _require((bounds[:-1] < bounds[1:]).all(), "have numbers that do not ascend")

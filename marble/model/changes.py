@@ -55,15 +55,6 @@ _FIELDS: Final = (
 )
 
 
-NOT_KEPT: Final = "are not kept any more"
-"""Part of the `UsageError` of a replica that has purged the changes. Another one may have them."""
-
-
-def is_too_old(error: BaseException) -> bool:
-    """Whether `error` says `NOT_KEPT`."""
-    return isinstance(error, UsageError) and NOT_KEPT in str(error)
-
-
 class FeedEnded(UnavailableError):
     """The node or the connection that served a subscription was closed."""
 

@@ -11,8 +11,6 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from marble.model.refusals import ANOTHER_CLUSTER
-
 RANDOM_BITS: Final = 28
 
 RESTORED: Final = 0xB0CE
@@ -65,12 +63,12 @@ class Founding:
             strangers = len({*self.restored} - {*met, self.node})
             if 2 * strangers > len(self.restored):
                 return (
-                    f"node {node} {ANOTHER_CLUSTER}, which was restored: restore it from the same backup, by the same marble "
+                    f"node {node} begins another cluster than the node that refuses it, which was restored: restore it from the same backup, by the same marble "
                     f"(`marble restore --as {node}`), and see that data_dir names that directory"
                 )
         elif self._is_foreign(node, mark, met, members):
             return (
-                f"node {node} {ANOTHER_CLUSTER}, under the same name: stop all nodes that are new, start them with empty directories and "
+                f"node {node} begins another cluster than the node that refuses it, under the same name: stop all nodes that are new, start them with empty directories and "
                 "join = true, and add them by `marble members`"
             )
         return None

@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from marble.errors import UnavailableError, UsageError
-from marble.model.refusals import NOT_THE_CLUSTER
+from marble.errors import Reason, UnavailableError, UsageError
 from marble.types import RESTORE_GAP
 
 NODES_KNOWN_MAX: Final = 128
@@ -56,9 +55,12 @@ def check_meant(text: str, cluster: str, node: int, incarnation: str, applied: i
         raise UnavailableError(
             f"node {node} is not of the restored cluster that this connection has reached: stop it, or connect again"
         )
+    elsewhere = "in another cluster than this connection was made to: connect again"
     if known.get(str(node), incarnation) != incarnation:
         if not applied:
             raise UnavailableError(f"the data directory of node {node} was replaced by an empty one: ask another node")
-        raise UsageError(f"node {node} has begun anew with another directory, {NOT_THE_CLUSTER}")
+        raise UsageError(f"node {node} has begun anew with another directory, {elsewhere}").because(
+            Reason.OTHER_CLUSTER
+        )
     if known.get("cluster", cluster) != cluster:
-        raise UnavailableError(f"node {node} is {NOT_THE_CLUSTER}")
+        raise UnavailableError(f"node {node} is {elsewhere}")

@@ -22,7 +22,7 @@ class Result:
     """What applying one entry gave: the same on every replica.
 
     Either ``error_code`` is None and ``value`` is the answer (rows affected, or a table's id), or it is one of
-    `marble.errors.ERROR_CODES` and ``message`` says what was wrong.
+    `marble.errors.ERROR_CODES`, perhaps with a slash and a `Reason`, and ``message`` says what was wrong.
     """
 
     value: int = 0
@@ -35,7 +35,12 @@ class Result:
         """The error that this result stands for, or None."""
         if self.error_code is None:
             return None
-        return ERROR_CODES.get(self.error_code, InvariantError)(self.message)
+        code, _, reason = self.error_code.partition("/")
+        return ERROR_CODES.get(code, InvariantError)(self.message).because(reason)
+
+    @classmethod
+    def of_error(cls, error: MarbleError) -> Result:
+        return cls(error_code=f"{error.code}/{error.reason}" if error.reason else error.code, message=str(error))
 
     def raise_for_error(self) -> int:
         """Return ``value``, or raise the error that this result stands for."""

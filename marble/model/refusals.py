@@ -1,58 +1,46 @@
-"""Words by which a node refuses another one or a caller, and by which these know what is meant.
-
-Rule 1: a node of another version says the same, so the words that are looked for never change.
-"""
+"""Refusals that several parts of a node and of a client make or recognize."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final
 
-from marble.errors import UnauthenticatedError, UnavailableError, UsageError
+from marble.errors import MarbleError, Reason, UnauthenticatedError, UsageError
 
-TABLE_DROPPED: Final = "that was meant has been dropped"
 
-ANOTHER_CLUSTER: Final = "begins another cluster than the node that refuses it"
-
-NOT_THE_CLUSTER: Final = "in another cluster than this connection was made to: connect again"
-
-DISK_STALLED: Final = "gets nothing written: its disk hangs, or is full"
-
-CANNOT_LEAD: Final = "does not answer, and so cannot lead"
+def has_reason(error: BaseException, reason: Reason) -> bool:
+    return isinstance(error, MarbleError) and error.reason is reason
 
 
 def is_dropped(error: BaseException) -> bool:
-    """Whether `error` is what `table_dropped` makes, here or at a node."""
-    return isinstance(error, UsageError) and TABLE_DROPPED in str(error)
+    return has_reason(error, Reason.TABLE_DROPPED)
 
 
-def is_stall(error: BaseException) -> bool:
-    """Whether `error` says that a node's disk hangs."""
-    return isinstance(error, UnavailableError) and DISK_STALLED in str(error)
+def is_too_old(error: BaseException) -> bool:
+    """Whether a replica has purged the changes that were asked for. Another one may have them."""
+    return has_reason(error, Reason.CHANGES_PURGED)
 
 
 def is_of_stranger(error: BaseException) -> bool:
-    """Whether `error` may only mean that one address has gone to another cluster. It counts if all who answer say so."""
-    return isinstance(error, UnauthenticatedError) or (isinstance(error, UsageError) and NOT_THE_CLUSTER in str(error))
+    """Whether `error` may only mean that one address has gone to another cluster. It counts if all nodes say so."""
+    return isinstance(error, UnauthenticatedError) or has_reason(error, Reason.OTHER_CLUSTER)
 
 
-def table_dropped(name: str | None = None) -> UsageError:
-    """For who calls with the id of a table that is gone."""
-    return UsageError(f"the table {'' if name is None else f'{name!r} '}{TABLE_DROPPED}: look it up by name again")
+def table_dropped(name: str | None = None, remedy: str = ": look it up by name again") -> UsageError:
+    """For a call with the id of a table that is gone."""
+    message = f"the table {'' if name is None else f'{name!r} '}that was meant has been dropped{remedy}"
+    return UsageError(message).because(Reason.TABLE_DROPPED)
 
 
 def table_unlisted(name: str) -> UsageError:
-    """The same for who finds no table of that name any more. A node lists none that he may not read."""
-    return UsageError(
-        f"the table {name!r} {TABLE_DROPPED}, or this caller may read it no more: look it up by name again"
-    )
+    """For a caller that finds no table of that name any more. A node lists none that the caller may not read."""
+    return table_dropped(name, ", or this caller may read it no more: look it up by name again")
 
 
 def too_large(nbytes: int, bytes_max: int) -> UsageError:
     return UsageError(
         f"the entry takes {nbytes} bytes, more than max_entry_size ({bytes_max}): write fewer rows at a time, as Table.write "
         "does by itself; a single row must fit"
-    )
+    ).because(Reason.ENTRY_TOO_LARGE)
 
 
 def not_confirmed(nodes: Collection[int]) -> str:

@@ -6,7 +6,6 @@ Rule 1: these are values; they do nothing, and nobody has vouched for what is in
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -14,9 +13,6 @@ import pyarrow.compute as pc
 from marble.model.conditions import ConditionKind
 from marble.model.schema import TableInfo
 from marble.types import EntryKind
-
-MOMENT_OVER: Final = "that moment is over"
-"""How a UsageError begins that says that a later moment must be chosen (`ScanRequest.moment`)."""
 
 
 @dataclass(frozen=True, slots=True)

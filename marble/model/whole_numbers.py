@@ -27,8 +27,6 @@ import pyarrow.types as pt
 
 from marble.errors import UsageError
 
-ALTERED_BY_OTHERS: Final = "is altered by others at this moment"
-
 _WHOLE_BITS: Final = {pa.float32(): 24, pa.float64(): 53}
 """Of integers that such floats have all of."""
 

@@ -14,12 +14,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.raft import payload_at
-from marble.errors import InvariantError, UnavailableError, UsageError
+from marble.errors import InvariantError, Reason, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.changes import TableChanges, changes_in
 from marble.lsm.machine import TableMachine
 from marble.lsm.view import TableView
-from marble.model.changes import DROP, NOT_KEPT, ChangesRequest, ChangeStep, FeedEnded, FetchKind, check_before
+from marble.model.changes import DROP, ChangesRequest, ChangeStep, FeedEnded, FetchKind, check_before
 from marble.model.key_ranges import KeySpan
 from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo
@@ -271,10 +271,10 @@ class ChangeCursor:
         """Begin with the state of the tables. Raises UsageError if that is not wanted."""
         if not self._snapshot:
             raise UsageError(
-                f"changes after entry {self.index} {NOT_KEPT}, only those after entry {self._floor}: begin there, or with "
+                f"changes after entry {self.index} are not kept any more, only those after entry {self._floor}: begin there, or with "
                 "snapshot=True, which gives the rows that are there first; changes_bytes_max and changes_age_max_s say how much is "
                 "kept, but a replica that began with a snapshot has nothing older"
-            )
+            ).because(Reason.CHANGES_PURGED)
         self._state, self.index = self._steps_of(self._machine.read_all(self._tables, gone_ok=True)), None
 
     def _steps_of(self, views: Mapping[int, TableView]) -> Iterator[ChangeStep]:

@@ -139,6 +139,9 @@ class NodeHost:
         # A node that has stopped says so itself.
         return group == LOCAL_GROUP or replica.replica.alone or not replica.node.is_running
 
+    def is_stalled(self) -> bool:
+        return self.catalog is not None and self.catalog.node.is_stalled
+
     def check_running(self) -> None:
         if self.catalog is not None:
             self.catalog.node.decides_alone()

@@ -351,7 +351,7 @@ class LocalReplica:
         Raises
         ------
         UsageError
-            That moment is over already: see `marble.model.requests.MOMENT_OVER`.
+            That moment is over already.
         UnavailableError
             It does not come in time.
         """

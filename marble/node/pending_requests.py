@@ -23,7 +23,6 @@ from marble.lsm.held_keys import HELD
 from marble.lsm.machine import TableMachine
 from marble.model.machine import StoredMachine
 from marble.model.partitioning import FIRST_GROUP
-from marble.model.refusals import DISK_STALLED
 from marble.node.held_offers import HeldOffers
 from marble.node.options import NodeOptions
 from marble.raft.messages import RoleChanged
@@ -380,7 +379,7 @@ class PendingRequests:
         if self.driver.group < FIRST_GROUP and self.leader == NO_NODE and own not in self.members.all:
             why = "is no member of the cluster: it was removed, or is not added yet"
         elif self._disk_hangs and self.leader not in (NO_NODE, own):
-            why = DISK_STALLED
+            why = "gets nothing written: its disk hangs, or is full"
         self.pending.halted = why and f"node {own} {why}; ask another one"
         if isinstance(machine, TableMachine):
             machine.outcomes.halt(self.pending.halted)

@@ -16,7 +16,7 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble.errors import UsageError
+from marble.errors import Reason, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.key_ranges import RESTORING, KeySpan
@@ -24,8 +24,6 @@ from marble.model.schema import TableInfo
 from marble.node.local_replica import LocalReplica
 from marble.transport.wire.acks import Stamp
 from marble.types import EntryKind
-
-HAS_ROWS: Final = "has rows already"
 
 COUNT_MAX: Final = 2**62
 """The largest restored count. Merges add one at a time and do not check for overflow."""
@@ -35,7 +33,9 @@ def begin(backend: LocalReplica, table: int, stamp: Stamp | None = None, *, loca
     """Close the table with this id. Raises UsageError if it has rows, or gets its keys from other partitions."""
     info = _table(backend, table, local)
     if info.span is None and _machine(backend, local).read(info.id).row_count:
-        raise UsageError(f"table {info.name!r} {HAS_ROWS}: restore into a new table")
+        raise UsageError(f"table {info.name!r} has rows already: restore into a new table").because(
+            Reason.TABLE_HAS_ROWS
+        )
     if backend.machine.begins_closed:
         raise UsageError(f"a range of table {info.name!r} gets its rows from another one: restore into the first")
     return backend.propose(EntryKind.SET_SPAN, info.id, payload.encode_span(RESTORING), stamp=stamp, local=local)

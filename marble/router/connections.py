@@ -171,6 +171,9 @@ class Host(Protocol):
     def close_session(self, group: int, session: int) -> None:
         """End it, without waiting."""
 
+    def is_stalled(self) -> bool:
+        """Whether its disk hangs or is full."""
+
     def check_running(self) -> None:
         """Raise why the node has stopped, if it has."""
 

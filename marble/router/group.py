@@ -26,11 +26,11 @@ from marble.errors import (
     UsageError,
 )
 from marble.lsm import payload
-from marble.model.changes import ChangesRequest, is_too_old
+from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.leases import LeaseAction, LeaseRequest
 from marble.model.partitioning import FIRST_GROUP, LOCAL_GROUP
-from marble.model.refusals import is_stall
+from marble.model.refusals import is_too_old
 from marble.model.schema import TableInfo
 from marble.router.connections import RETRIED, Cluster, GroupTables, Host, Remote, Replica
 from marble.router.subscription import Failover, Subscription
@@ -149,7 +149,9 @@ class Group:
         own = self.host is not None and self.host.prefers_own(self.number)
         failover = None
         if self._nodes.cluster is not None and self.number != LOCAL_GROUP:
-            failover = Failover(lambda: self._other_nodes().change_source(), is_stall if own else _is_about_replica)
+            failover = Failover(
+                lambda: self._other_nodes().change_source(), self._is_stall if own else _is_about_replica
+            )
 
         def there(remote: Remote) -> Subscription:
             return Subscription(remote.change_source(), request)
@@ -162,6 +164,9 @@ class Group:
             if own or failover is None or self.host is None or not is_too_old(error):
                 raise
             return there(self._other_nodes())  # Another node may keep more.
+
+    def _is_stall(self, error: MarbleError) -> bool:
+        return isinstance(error, UnavailableError) and self.host is not None and self.host.is_stalled()
 
     def _other_nodes(self) -> Remote:
         assert self.remote is not None

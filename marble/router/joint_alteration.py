@@ -7,10 +7,9 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from marble.errors import MarbleError, UnavailableError, UsageError
+from marble.errors import MarbleError, Reason, UnavailableError, UsageError
 from marble.model.alteration import Alteration, to_promise
 from marble.model.schema import TableInfo
-from marble.model.whole_numbers import ALTERED_BY_OTHERS
 from marble.router.group import Group
 from marble.runtime.threads import Event
 
@@ -58,7 +57,7 @@ def alter_all(
                 # They are there, and need not wait, unless somebody else has altered the table on the same promises.
                 if isinstance(error, UsageError) and (present := catalog.find(table.name)) and present.id == table.id:
                     ask_all(number, Alteration())
-            if not isinstance(error, UsageError) or ALTERED_BY_OTHERS not in str(error):
+            if not isinstance(error, UsageError) or error.reason is not Reason.ALTERED_BY_OTHERS:
                 raise
             Event().wait(random.uniform(0, PAUSE_S * 2**tried))
             continue

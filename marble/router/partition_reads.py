@@ -16,11 +16,11 @@ from typing import Any, Final, Protocol
 
 import pyarrow as pa
 
-from marble.errors import UnavailableError, UsageError
+from marble.errors import Reason, UnavailableError, UsageError
 from marble.model.alteration import names_agree
 from marble.model.batches import Batches, first_rows
 from marble.model.partition_tables import id_there
-from marble.model.requests import MOMENT_OVER, ScanRequest
+from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.router.connections import Remote, Replica
 from marble.router.indexes import GroupIndexes
@@ -170,7 +170,7 @@ class PartitionReads:
             try:
                 return self._begin_scans([(number, replace(each, moment=moment)) for number, each in scans], held)
             except UsageError as error:
-                if MOMENT_OVER not in str(error) or ahead_us > MOMENT_AHEAD_MAX_US:
+                if error.reason is not Reason.TIMESTAMP_PASSED or ahead_us > MOMENT_AHEAD_MAX_US:
                     raise
             ahead_us *= 2
 

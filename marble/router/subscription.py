@@ -19,7 +19,8 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from marble.errors import MarbleError, UsageError
-from marble.model.changes import ChangesRequest, ChangeStep, FeedEnded, FetchKind, is_too_old
+from marble.model.changes import ChangesRequest, ChangeStep, FeedEnded, FetchKind
+from marble.model.refusals import is_too_old
 from marble.runtime.engine_thread import is_engine_thread
 from marble.runtime.later import later
 

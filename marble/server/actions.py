@@ -18,9 +18,9 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.flight as flight
 
-from marble.errors import ForbiddenError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
+from marble.errors import ForbiddenError, NotLeaderError, OutcomeUnknownError, Reason, UnavailableError, UsageError
 from marble.lsm import payload
-from marble.model.refusals import CANNOT_LEAD, table_dropped
+from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo, check_table_name
 from marble.node.held_views import HOLDS_MAX, UNREAD_MAX_S
 from marble.node.local_replica import LocalReplica
@@ -487,7 +487,8 @@ class Actions:
             except UnavailableError:
                 # Clients and relays repeat what is unavailable, which only helps with a node that runs.
                 if self._node.is_running and to in self._node.endpoints and (why := why_silent(self._node, to)):
-                    raise UsageError(f"node {to} {CANNOT_LEAD}; start it, or choose another one: {why}") from None
+                    silent = f"node {to} does not answer, and so cannot lead; start it, or choose another one: {why}"
+                    raise UsageError(silent).because(Reason.CANNOT_LEAD) from None
                 raise
             return b"{}"
 

@@ -97,7 +97,7 @@ def _encoded(value: Any, buffers: list[pa.Buffer]) -> object:
         case pc.Expression():
             return {"filter": kept(value.__reduce__()[1][0])}
         case MarbleError():
-            return {"error": [value.code, str(value)]}
+            return {"error": [value.code, str(value), value.reason]}
         case _ if _RECORDS.get(type(value).__name__) is type(value):
             return {type(value).__name__: each(getattr(value, field.name) for field in dataclasses.fields(value))}
         case _ if type(value).__module__.startswith("duckdb"):
@@ -126,7 +126,7 @@ def _decoded(tagged: dict[str, Any], buffers: list[pa.Buffer]) -> object:
         case "filter":
             return pc.Expression._deserialize(buffers[value])
         case "error":
-            return ERROR_CODES[value[0]](value[1])
+            return ERROR_CODES[value[0]](value[1]).because(value[2])
         case "typed":
             return load_duckdb().Value(value[0], load_duckdb().sqltype(value[1]))
         case "scalar":

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble.errors import CorruptionError, UnavailableError, UsageError
+from marble.errors import CorruptionError, Reason, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.alteration import altered
@@ -24,7 +24,6 @@ from marble.model.changes import (
     END,
     INDEX,
     KEY,
-    NOT_KEPT,
     OPERATION,
     WRITE,
     ChangesRequest,
@@ -307,6 +306,6 @@ class ChangeReader:
 
     def _count_late(self, error: UsageError) -> None:
         """Raise `error` again if it says anything but that the changes are not kept any more."""
-        if NOT_KEPT not in str(error):
+        if error.reason is not Reason.CHANGES_PURGED:
             raise error
         self._context.injected["changes asked for too late"] += 1

@@ -41,6 +41,7 @@ from marble.testing.partitions import PartitionView
 from marble.testing.payments import Payments
 from marble.testing.plan import Plan, SessionLimits, TableFiles, plan_for
 from marble.testing.report import Report
+from marble.testing.routed_writes import KEYS, RoutedWriter
 from marble.testing.stock import StockTraffic
 from marble.testing.write_lines import LineWriter
 from marble.transport.wire.codec import Envelope
@@ -109,6 +110,8 @@ class Simulation:
         self.leases = LeaseTraffic(context, nodes)
         self.stock = StockTraffic(context, nodes)
         self.lines = [LineWriter(context, load.keys + number, nodes, workload) for number in range(load.lines)]
+        first_key = load.keys + load.lines
+        self.routed = [RoutedWriter(context, first_key + KEYS * at, nodes, workload) for at in range(load.routed)]
         self.backups = Backups(context)
         self.partitioned = PartitionedTables(self.partitions, workload, self.seed)
         self.payments = Payments(self.partitions, workload)
@@ -370,7 +373,7 @@ class Simulation:
             client.finished for client in self.clients
         ):
             return False
-        if any(line.waiting for line in self.lines):
+        if any(line.waiting for line in self.lines) or not all(each.is_idle for each in self.routed):
             return False
         return all(map(self._agree, self._watched)) and self.partitions.what_lacks() is None
 
@@ -410,8 +413,8 @@ class Simulation:
         self.payments.check()
         for node in self.nodes.values():
             self.stock.look(node)
-        for line in self.lines:
-            line.check()
+        for writer in (*self.lines, *self.routed):
+            writer.check()
         verdict = check(self.workload.history, explored_max=HISTORY_STATES_MAX)
         if verdict.answer is Answer.VIOLATED:
             raise Violation(str(verdict))

@@ -133,6 +133,8 @@ class Load:
     """Chance that a client asks any node rather than the one that it takes for the leader."""
     lines: int = 0
     """Further clients, which do not wait: see `marble.testing.write_lines`."""
+    routed: int = 0
+    """Clients with a router's write queues: see `marble.testing.routed_writes`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,7 +274,7 @@ class Plan:
             process=ProcessFaults(crashes=0, kills=0, blackouts=0, elections=0),
             operations=Operations(transfers=0),
             partitions=Partitions(),
-            load=replace(self.load, loss=0, stray=0, leases=0, purchases=0, lines=0),
+            load=replace(self.load, loss=0, stray=0, leases=0, purchases=0, lines=0, routed=0),
             tables=None if self.tables is None else replace(self.tables, load=0, flips=0, losses=0, read_errors=0),
         )
 
@@ -468,6 +470,15 @@ PLANS: Final[dict[str, Plan]] = {
         ),
         # Writes come in lines, which are refused or lost in their middle and go on elsewhere.
         replace(_CALLS, name="lines", load=Load(2, 30_000, 500_000, stray=0.1, lines=3), tables=None),
+        # The router batches, orders and retries writes into two groups.
+        replace(
+            _CALLS,
+            name="router",
+            groups=2,
+            load=Load(2, 30_000, 300_000, leases=0.0, stray=0.1, routed=2),
+            tables=None,
+            in_swarm=False,
+        ),
         # Sessions forget results, make room for others and end with time, while repeats are on their way.
         replace(
             _CALLS,

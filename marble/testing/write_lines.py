@@ -62,7 +62,7 @@ class ServedLine:
         self._arrives_us = max(self._arrives_us, loop.now + loop.between(50, longest_us))
         loop.after(self._arrives_us - loop.now, self._arrive, writes)
 
-    def open_line(self, group: int, table: int, kind: int) -> tuple[Replicator, int, PlainTable] | None:
+    def find_target(self, group: int, table: int, kind: int) -> tuple[Replicator, int, PlainTable] | None:
         replica = self._process.replicas[group]
         info = replica.machine.catalog.by_id.get(table)
         return (

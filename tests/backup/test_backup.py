@@ -104,7 +104,7 @@ def test_a_checkpoint_shares_what_does_not_change(tmp_path: Path) -> None:
 def test_many_checkpoints_at_once_are_all_made_and_none_that_is_kept_goes(tmp_path: Path) -> None:
     with marble.open(tmp_path / "data") as database:
         fill(database.create_table("t", SCHEMA, ["k"]), 0, 20)
-        backend = database._backend
+        backend = database._router.host.catalog
         assert isinstance(backend, LocalReplica)
         checkpoints: Checkpoints = backend.node.checkpoints
         kept = [checkpoints.make()[0] for _ in range(KEPT_MAX)]
@@ -118,7 +118,7 @@ def test_many_checkpoints_at_once_are_all_made_and_none_that_is_kept_goes(tmp_pa
 def test_checkpoints_that_nobody_drops_go(tmp_path: Path) -> None:
     with marble.open(tmp_path / "data") as database:
         fill(database.create_table("t", SCHEMA, ["k"]), 0, 20)
-        backend = database._backend
+        backend = database._router.host.catalog
         assert isinstance(backend, LocalReplica)
         checkpoints: Checkpoints = backend.node.checkpoints
         names = [checkpoints.make()[0] for _ in range(KEPT_MAX + 1)]

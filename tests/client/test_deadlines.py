@@ -20,6 +20,7 @@ import marble
 from marble.client.client import ClusterClient
 from marble.client.endpoints import EndpointTracker
 from marble.client.small_reads import SmallReads
+from marble.client.timeouts import PROBE_AFTER_S
 from marble.client.watchdog import StreamWatchdog
 from marble.config import TransportConfig
 from marble.errors import UnavailableError, UsageError
@@ -27,8 +28,6 @@ from marble.node.feed import ChangeFeed
 from marble.runtime.deadlines import until
 from marble.server.group_services import GroupServices
 from marble.server.service import TablesService
-from marble.transport.stream.limits import PROBE_AFTER_S
-from marble.transport.stream.writes import WriteStream
 
 STREAMS: dict[str, Callable[[marble.Table], int]] = {
     "scan": lambda table: table.scan().to_table().num_rows,
@@ -126,7 +125,7 @@ def test_a_call_that_is_no_stream_is_cut_short_once(url: str, monkeypatch: pytes
 
 
 def test_a_silent_node_is_asked_once_for_all_who_wait_for_it() -> None:
-    watchdog = StreamWatchdog(EndpointTracker(["a:1"]), Mock(), threading.Event(), list, None, list, bool)
+    watchdog = StreamWatchdog(EndpointTracker(["a:1"]), Mock(), threading.Event(), lambda: None, None, list)
     watchdog.ping = Mock(side_effect=UnavailableError("it is silent"))
     readers = [Mock() for _ in range(20)]
     with ExitStack() as waits:
@@ -160,14 +159,9 @@ def test_closing_ends_a_scan_that_gets_no_more_rows(url: str, monkeypatch: pytes
             over.set()
 
 
-@pytest.mark.parametrize("call", ["get", "delete"])
-def test_the_second_step_has_what_the_first_has_left(url: str, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
-    first, second = {
-        "get": ((ClusterClient, "get_row"), (SmallReads, "get_many")),
-        "delete": ((ClusterClient, "_settle"), (WriteStream, "_start")),
-    }[call]
+def test_the_second_step_has_what_the_first_has_left(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ends: list[float] = []
-    go_on = getattr(*second)
+    go_on = SmallReads.get_many
 
     def in_vain(*_: object, **__: object) -> bool:
         threading.Event().wait(0.2)
@@ -175,12 +169,10 @@ def test_the_second_step_has_what_the_first_has_left(url: str, monkeypatch: pyte
         return False
 
     with marble.connect(url, timeout_s=WAIT_S) as db:
-        table = db.create_table(call, SCHEMA, ["id"])
-        monkeypatch.setattr(table._writer, "_is_settled", lambda: False)
-        monkeypatch.setattr(table, "_near", db._backend)
-        monkeypatch.setattr(*first, in_vain)
-        monkeypatch.setattr(*second, lambda *args: ends.append(until(WAIT_S)) or go_on(*args))
-        getattr(table, call)(7)
+        table = db.table("t")
+        monkeypatch.setattr(ClusterClient, "get_row", in_vain)
+        monkeypatch.setattr(SmallReads, "get_many", lambda *args: ends.append(until(WAIT_S)) or go_on(*args))
+        table.get(7)
     afresh, given = ends
     assert given < afresh
 

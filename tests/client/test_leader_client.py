@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import itertools
-import sys
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,6 +21,7 @@ from marble.errors import (
     LimitError,
     MarbleError,
     OutcomeUnknownError,
+    Reason,
     SessionExpiredError,
     UnauthenticatedError,
     UnavailableError,
@@ -31,8 +30,8 @@ from marble.errors import (
 from marble.lsm.sessions import Sessions
 from marble.model.machine import Result
 from marble.model.sessions import SESSION_ANSWERS_MAX
+from marble.runtime.deadlines import within
 from marble.transport.wire.acks import Stamp
-from marble.transport.wire.errors import SEND_SMALLER
 
 WAIT_S = 30.0
 
@@ -55,8 +54,8 @@ def test_who_is_in_a_hurry_does_not_wait_for_the_session_of_another(monkeypatch:
     release = threading.Timer(WAIT_S / 6, go_on.set)
     release.start()
     begun = time.monotonic()
-    with pytest.raises(UnavailableError):
-        leader.change("second", b"", 0.1)
+    with pytest.raises(UnavailableError), within(0.1):
+        leader.change("second", b"")
     assert time.monotonic() - begun < WAIT_S / 6
     release.cancel()
     go_on.set()
@@ -64,29 +63,12 @@ def test_who_is_in_a_hurry_does_not_wait_for_the_session_of_another(monkeypatch:
     assert (answers, leader.session) == ([b"first"], 7)
 
 
-def test_threads_that_interrupt_each_other_get_stamps_of_their_own_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leader_client, "open_session", lambda client, deadline: 7)
-    nobody: Any = None
-    leader = LeaderClient(lambda deadline, failed: nobody, WAIT_S, threading.Event())
-    first = leader.send("first", lambda client, stamp, left_s: stamp)
-    interval = sys.getswitchinterval()
-    sys.setswitchinterval(1e-6)
-    try:
-        with ThreadPoolExecutor(8) as threads:
-            taken = list(threads.map(lambda _: [leader.stamp_at_once() for _ in range(10_000)], range(8)))
-    finally:
-        sys.setswitchinterval(interval)
-    stamps = {first, *itertools.chain(*taken)}
-    assert None not in stamps
-    assert len(stamps) == 80_001
-
-
 @pytest.mark.parametrize(
     ("locating", "sending", "told"),
     [
         (None, UnauthenticatedError, OutcomeUnknownError),
         (None, ForbiddenError, OutcomeUnknownError),
-        (None, lambda _: UsageError(f"a message of 9 bytes: 8 {SEND_SMALLER}"), OutcomeUnknownError),
+        (None, lambda _: UsageError("too large").because(Reason.MESSAGE_TOO_LARGE), OutcomeUnknownError),
         (None, UsageError, UsageError),
         (UsageError, None, OutcomeUnknownError),
         (None, ConditionError, ConditionError),
@@ -109,8 +91,9 @@ def test_a_repeat_that_is_turned_away_says_nothing_of_the_first_attempt(
     def send(*_: object) -> None:
         raise answers.pop(0)("no")
 
+    monkeypatch.setattr(leader_client, "act", send)
     with pytest.raises(told):
-        LeaderClient(locate, WAIT_S, threading.Event()).send("transaction", send)
+        LeaderClient(locate, WAIT_S, threading.Event()).change("drop_table", b"")
 
 
 def test_a_repeat_is_not_left_so_far_behind_that_its_answer_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,18 +115,21 @@ def test_a_repeat_is_not_left_so_far_behind_that_its_answer_is_forgotten(monkeyp
             sessions.remember(stamp.session, stamp.sequence, len(done), Result(0))
         return len(done) if known is None else known.index
 
-    def unlucky(client: object, stamp: Stamp, left_s: float) -> int:
+    def act(client: object, name: str, body: bytes, left_s: float, stamp: Stamp) -> int:
+        if name == "other":
+            return order(name, stamp)
         if not done:
             order("unlucky", stamp)
             raise OutcomeUnknownError("its answer is lost")
         for _ in range(2 * SESSION_ANSWERS_MAX):
-            leader.send("other", lambda client, stamp, left_s: order("other", stamp))
+            leader.change("other", b"")
         return order("unlucky", stamp)
 
     monkeypatch.setattr(leader_client, "open_session", open_session)
+    monkeypatch.setattr(leader_client, "act", act)
     nobody: Any = None
     leader = LeaderClient(lambda deadline, failed: nobody, WAIT_S, threading.Event())
-    assert leader.send("unlucky", unlucky) == 1
+    assert leader.change("unlucky", b"") == 1
     assert (done.count("unlucky"), len(sessions)) == (1, 2)
 
 

@@ -12,7 +12,8 @@ import pytest
 
 import marble
 from marble.database import sql_changes
-from marble.database.partitions import Partitions
+from marble.router.partitioned import PartitionedRoute
+from marble.router.route import GroupRoute
 
 SCHEMA = pa.schema([("id", pa.int64()), pa.field("a", pa.int32(), nullable=False), ("b", pa.int32())])
 ROWS = [(0, 10, 20), (1, 11, 21), (2, 12, 22)]
@@ -75,16 +76,19 @@ def test_a_dataset_of_a_past_state_has_its_columns(db: marble.Database) -> None:
     assert by_duckdb(table.dataset(at_index=index)) == ROWS[:1]
 
 
-def before_a_read(monkeypatch: pytest.MonkeyPatch, act: Callable[[], object], number: int = 0) -> None:
+def before_a_read(
+    monkeypatch: pytest.MonkeyPatch, table: marble.Table, act: Callable[[], object], number: int = 0
+) -> None:
     """Of those by which a statement fetches the rows that it changes."""
-    read, reads = Partitions.get_many_indexed, iter(range(1000))
+    route = PartitionedRoute if table.partitions else GroupRoute
+    read, reads = route.get_many_indexed, iter(range(1000))
 
     def late(*given: Any) -> Any:
         if next(reads) == number:
             act()
         return read(*given)
 
-    monkeypatch.setattr(Partitions, "get_many_indexed", late)
+    monkeypatch.setattr(route, "get_many_indexed", late)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +106,7 @@ def test_a_change_begins_anew_and_loses_no_new_value(
         table.alter(add={"c": pa.string()})
         table.write({"id": 1, "a": 11, "b": 21, "c": "new"})
 
-    before_a_read(monkeypatch, alter)
+    before_a_read(monkeypatch, table, alter)
     db.sql(statement)
     assert table.get(1) == {"id": 1, "a": 11, "b": 42, "c": "new"}
 
@@ -111,7 +115,7 @@ def test_steps_that_are_done_are_not_made_again(
     db: marble.Database, table: marble.Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sql_changes, "ENTRY_ROWS_MAX", 1)
-    before_a_read(monkeypatch, lambda: table.alter(add={"c": pa.string()}), 1)
+    before_a_read(monkeypatch, table, lambda: table.alter(add={"c": pa.string()}), 1)
     with pytest.raises(marble.UsageError, match="was altered while the statement ran"):
         db.sql("update t set b = b + 100 where a > 0")
     assert sum(table.scan().to_table()["b"].to_pylist()) == 20 + 21 + 22 + 100

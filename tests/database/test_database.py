@@ -1,10 +1,10 @@
-"""Databases and tables as called by a user, on a state machine without Raft; streams on a scripted backend."""
+"""Databases and tables as called by a user."""
 
 from __future__ import annotations
 
 import functools
 import operator
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
@@ -13,10 +13,10 @@ from uuid import UUID
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
-from reference.machine_backend import MachineBackend
 
+import marble
 from marble.database import Database, Table, check_scan, columns_read, filter_batches
-from marble.errors import InvariantError, UsageError
+from marble.errors import UsageError
 from marble.model.schema import TableInfo, check_table
 
 SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string()), ("score", pa.float64())])
@@ -27,13 +27,16 @@ def people(*rows: tuple[int, str | None, float | None]) -> pa.RecordBatch:
 
 
 @pytest.fixture
-def backend() -> MachineBackend:
-    return MachineBackend()
+def db(request: pytest.FixtureRequest) -> Iterator[Database]:
+    with marble.open(":memory:", **getattr(request, "param", {})) as opened:
+        yield opened
 
 
-@pytest.fixture
-def db(backend: MachineBackend) -> Database:
-    return Database(backend)
+small_entries = pytest.mark.parametrize("db", [{"max_entry_size": 10_000}], indirect=True, ids=["small entries"])
+
+
+def last_index(db: Database) -> int:
+    return db.status()["last_index"]
 
 
 @pytest.fixture
@@ -49,7 +52,7 @@ def pairs(db: Database) -> Table:
 
 
 def test_who_writes_beside_a_transaction_is_warned(db: Database, table: Table) -> None:
-    other = Database(MachineBackend()).create_table("other", SCHEMA, ["id"])
+    other = marble.open(":memory:").create_table("other", SCHEMA, ["id"])
     with db.transaction() as t:
         t.write(table, {"id": 1, "name": "a", "score": 1})
         other.write({"id": 1, "name": "a", "score": 1})
@@ -144,11 +147,12 @@ class TestDatabase:
         ],
     )
     def test_create_refuses_before_anything_is_proposed(
-        self, db: Database, backend: MachineBackend, name: str, schema: Any, key: list[str], message: str
+        self, db: Database, name: str, schema: Any, key: list[str], message: str
     ) -> None:
+        before = last_index(db)
         with pytest.raises(UsageError, match=message):
             db.create_table(name, schema, key)
-        assert backend.entries == []
+        assert last_index(db) == before
 
     def test_table_unknown_names_the_nearest(self, db: Database, table: Table) -> None:
         with pytest.raises(UsageError, match="no table 'poeple'; did you mean 'people'"):
@@ -157,8 +161,8 @@ class TestDatabase:
             db.table("../x")
 
     def test_drop(self, db: Database, table: Table) -> None:
-        table.write(people((1, "a", 1.0)))
-        assert db.drop_table("people") == 3
+        written = table.write(people((1, "a", 1.0)))
+        assert db.drop_table("people") == written + 1
         assert db.tables() == []
         with pytest.raises(UsageError, match="there is no table 'people'"):
             db.drop_table("people")
@@ -170,11 +174,9 @@ class TestDatabase:
         assert again.info.id == 2
         assert again.get(1) is None
 
-    def test_close(self, backend: MachineBackend) -> None:
-        with Database(backend) as db:
+    def test_close(self) -> None:
+        with marble.open(":memory:") as db:
             table = db.create_table("t", SCHEMA, ["id"])
-            assert db.status() == {"applied_index": 1}
-        assert backend.closed
         for call in (
             lambda: table.write(people((1, "a", 0.0))),
             lambda: table.get(1),
@@ -187,11 +189,11 @@ class TestDatabase:
 
 class TestWrite:
     def test_upserts_and_returns_the_index(self, table: Table) -> None:
-        assert table.write(people((1, "a", 1.0), (2, "b", 2.0))) == 2
-        assert table.write(people((2, "B", None), (3, "c", 3.0), (3, "C", 3.5))) == 3
+        first = table.write(people((1, "a", 1.0), (2, "b", 2.0)))
+        assert table.write(people((2, "B", None), (3, "c", 3.0), (3, "C", 3.5))) == first + 1
         assert table.scan().to_table().to_pylist() == people((1, "a", 1.0), (2, "B", None), (3, "C", 3.5)).to_pylist()
 
-    def test_stream_becomes_one_entry_for_each_batch(self, table: Table, backend: MachineBackend) -> None:
+    def test_a_stream_returns_the_index_of_its_last_batch(self, db: Database, table: Table) -> None:
         batches = [people((i, "x", 0.0)) for i in range(5)]
         empty = people((0, "", 0.0)).slice(0, 0)
         data = pa.Table.from_batches([empty, *batches[:3], empty, *batches[3:]])
@@ -200,8 +202,7 @@ class TestWrite:
             def __arrow_c_stream__(self, requested_schema: object = None) -> object:
                 return data.__arrow_c_stream__(requested_schema)
 
-        assert table.write(StreamOnly()) == 6
-        assert len(backend.entries) == 6
+        assert table.write(StreamOnly()) == last_index(db)
         assert table.count_rows() == 5
 
     @pytest.mark.parametrize(
@@ -209,15 +210,13 @@ class TestWrite:
         [people((0, "", 0.0)).slice(0, 0), pa.Table.from_batches([], SCHEMA)],
         ids=["batch", "stream"],
     )
-    def test_without_rows_nothing_is_done(
-        self, db: Database, backend: MachineBackend, table: Table, data: object
-    ) -> None:
-        before = len(backend.entries)
+    def test_without_rows_nothing_is_done(self, db: Database, table: Table, data: object) -> None:
+        before = last_index(db)
         assert table.write(data) == table.write(data, if_absent=True) == table.write_async(data).result() == 0
         with db.transaction() as transaction:
             transaction.write(table, data)
             transaction.delete(table, [])
-        assert (transaction.index, len(backend.entries)) == (None, before)
+        assert (transaction.index, last_index(db)) == (None, before)
 
     @pytest.mark.parametrize(
         ("data", "message"),
@@ -229,51 +228,51 @@ class TestWrite:
             ({1, 2}, "cannot take a set as rows"),
         ],
     )
-    def test_refuses_before_anything_is_proposed(
-        self, table: Table, backend: MachineBackend, data: object, message: str
-    ) -> None:
+    def test_refuses_before_anything_is_proposed(self, db: Database, table: Table, data: object, message: str) -> None:
+        before = last_index(db)
         for write in (table.write, table.write_async):
             with pytest.raises(UsageError, match=message):
                 write(data)
-        assert backend.machine.applied_index == 1
+        assert last_index(db) == before
 
+    @small_entries
     @pytest.mark.parametrize("if_absent", [False, True])
     def test_a_batch_above_the_limit_takes_several_entries(
-        self, table: Table, backend: MachineBackend, *, if_absent: bool
+        self, db: Database, table: Table, *, if_absent: bool
     ) -> None:
-        backend.entry_bytes_max = 10_000
         rows = people(*((i, "x" * 100, 0.0) for i in range(1000)))
-        assert table.write(rows, if_absent=if_absent) == len(backend.entries) > 10
+        assert table.write(rows, if_absent=if_absent) == last_index(db) > 10
         assert table.scan().to_table().equals(pa.Table.from_batches([rows]))
-        before, backend.entry_bytes_max = len(backend.entries), 5_000
-        assert table.delete(rows["id"][:999]) == len(backend.entries) > before + 1
+        before = last_index(db)
+        assert table.delete(list(range(1, 2000))) == last_index(db) > before + 1
         assert table.count_rows() == 1
 
+    @small_entries
     @pytest.mark.parametrize("type_", [pa.string_view(), pa.dictionary(pa.int32(), pa.string())], ids=str)
     def test_rows_that_share_their_values_are_cut_as_others(
-        self, table: Table, backend: MachineBackend, type_: pa.DataType
+        self, db: Database, table: Table, type_: pa.DataType
     ) -> None:
-        backend.entry_bytes_max = 10_000
         names = pa.array([f"a name of some length, {number}" for number in range(1000)])
         shared = names.dictionary_encode() if pa.types.is_dictionary(type_) else names.cast(type_)
         table.write(pa.table({"id": range(1000), "name": shared, "score": pa.nulls(1000)}))
         assert table.scan(["name"]).to_table()["name"].to_pylist() == names.to_pylist()
-        assert len(backend.entries) < 50
+        assert last_index(db) < 50
 
-    def test_what_fits_is_one_entry(self, table: Table, backend: MachineBackend) -> None:
-        rows = people(*((i, "x" * 10, 0.0) for i in range(100)))
-        backend.entry_bytes_max = rows.nbytes + 2000
-        assert table.write(rows) == len(backend.entries) == 2
+    @small_entries
+    def test_what_fits_is_one_entry(self, db: Database, table: Table) -> None:
+        rows = people(*((i, "x" * 10, 0.0) for i in range(260)))
+        before = last_index(db)
+        assert table.write(rows) == before + 1
 
-    def test_refuses_a_row_above_the_limit(self, table: Table, backend: MachineBackend) -> None:
-        backend.entry_bytes_max = 10_000
-        with pytest.raises(UsageError, match=r"above max_entry_size=10,000"):
+    @small_entries
+    def test_refuses_a_row_above_the_limit(self, table: Table) -> None:
+        with pytest.raises(UsageError, match=r"more than max_entry_size \(10000\)"):
             table.write(people((1, "x" * 10_000, 0.0)))
 
-    def test_async_is_one_entry(self, table: Table, backend: MachineBackend) -> None:
+    def test_async_is_one_entry(self, db: Database, table: Table) -> None:
         data = pa.Table.from_batches([people((1, "a", 0.0)), people((2, "b", 0.0))])
-        assert table.write_async(data).result(timeout=0) == 2
-        assert len(backend.entries) == 2
+        before = last_index(db)
+        assert table.write_async(data).result() == last_index(db) == before + 1
         assert table.count_rows() == 2
 
     def test_reads_back_a_slice(self, table: Table) -> None:
@@ -289,13 +288,6 @@ class TestGet:
         assert table.get((2,)) == {"id": 2, "name": None, "score": None}
         assert table.get({"id": 2}) == table.get(2)
         assert table.get(3) is None
-
-    def test_get_mistrusts_its_backend(
-        self, table: Table, backend: MachineBackend, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(backend, "get_many", lambda *_: pa.RecordBatch.from_pylist([], table.info.lookup_schema))
-        with pytest.raises(InvariantError, match="asked for one key, got 0 rows"):
-            table.get(1)
 
     def test_get_by_several_columns(self, pairs: Table) -> None:
         assert pairs.get(("x", 2)) == {"a": "x", "b": 2, "v": 2}
@@ -341,26 +333,22 @@ class TestGet:
             (("x", None), "'b' is in the key and is null"),
         ],
     )
-    def test_get_refuses(self, pairs: Table, backend: MachineBackend, key: object, message: str) -> None:
+    def test_get_refuses(self, db: Database, pairs: Table, key: object, message: str) -> None:
+        before = last_index(db)
         with pytest.raises(UsageError, match=message):
             pairs.get(key)
         with pytest.raises(UsageError, match=message):
             pairs.get_many([key])
         with pytest.raises(UsageError, match=message):
             pairs.delete([key])
-        assert backend.machine.applied_index == 2
+        assert last_index(db) == before
 
     @pytest.mark.parametrize("keys", [7, "abc", b"abc", {"id": 1}, None], ids=repr)
     def test_get_many_refuses_what_is_no_list(self, table: Table, keys: object) -> None:
         with pytest.raises(UsageError, match="keys must be a list of keys or Arrow data"):
             table.get_many(keys)
 
-    def test_consistency(self, table: Table, backend: MachineBackend) -> None:
-        table.get(1)
-        table.get_many([1], consistency="local")
-        table.scan(consistency="local").to_table()
-        table.count_rows()
-        assert backend.reads == ["linearizable", "local", "local", "linearizable"]
+    def test_an_unknown_consistency_is_refused(self, table: Table) -> None:
         message = "consistency must be one of 'linearizable', 'local', got 'eventual'"
         with pytest.raises(UsageError, match=message):
             table.get(1, consistency="eventual")  # type: ignore[arg-type]
@@ -415,8 +403,8 @@ class TestDelete:
         ],
         ids=repr,
     )
-    def test_delete(self, pairs: Table, keys: object, left: list[int]) -> None:
-        assert pairs.delete(keys) == 3
+    def test_delete(self, db: Database, pairs: Table, keys: object, left: list[int]) -> None:
+        assert pairs.delete(keys) == last_index(db)
         assert pairs.scan().to_table().column("b").to_pylist() == left
 
     def test_delete_by_one_column(self, table: Table) -> None:
@@ -485,10 +473,9 @@ class TestScan:
             (None, pc.field("id") + 1, "the filter does not fit the table"),
         ],
     )
-    def test_refuses(self, table: Table, backend: MachineBackend, columns: Any, expression: Any, message: str) -> None:
+    def test_refuses(self, table: Table, columns: Any, expression: Any, message: str) -> None:
         with pytest.raises(UsageError, match=message):
             table.scan(columns, expression)
-        assert backend.reads == []
 
     def test_a_filter_that_arrow_has_no_stack_for_is_refused(self, table: Table) -> None:
         values = range(20_000)

@@ -14,13 +14,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.dataset as ds
 import pytest
+from node.databases import database_on
 
 import marble
 from marble.errors import UsageError
 from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
-from marble.node.local_replica import LocalReplica
 from marble.node.node import Node
 from marble.node.options import NodeOptions
 from marble.runtime.env import SystemFiles
@@ -59,7 +59,7 @@ class Counted:
         machine = TableMachine(files=files, policy=StorePolicy(inline_table_bytes_max=-1))
         self.node = Node(NodeOptions("data", 1, {1: "here"}), SystemFiles(directory), machine)
         self.node.start()
-        self.table = marble.Database(LocalReplica(self.node, machine)).create_table("orders", SCHEMA, key=["id"])
+        self.table = database_on(self.node, machine).create_table("orders", SCHEMA, key=["id"])
         self.rows = pa.table(
             [range(ROWS), [f"city{number % 7}" for number in range(ROWS)], [number / 4 for number in range(ROWS)]],
             schema=SCHEMA,
@@ -93,7 +93,7 @@ def test_a_look_up_by_key_reads_one_block(counted: Counted, ask: Query) -> None:
 
 @pytest.mark.parametrize(("where", "given"), [("id = ?", [31234]), ("id in ($a, $b)", {"a": 31234, "b": 31234})])
 def test_a_look_up_with_parameters_reads_one_block(counted: Counted, where: str, given: Any) -> None:
-    database = marble.Database(counted.table._backend)
+    database = marble.Database(counted.table._router)
     database.sql("select price from orders limit 0")  # The first query looks at what texts there are.
     before = counted.blocks_read
     assert database.sql(f"select price from orders where {where}", given).to_pylist() == [{"price": 7808.5}]
@@ -190,7 +190,7 @@ def test_sums_by_dictionaries_are_those_by_texts(tmp_path: Path) -> None:
 
 
 def test_sql_gives_texts_however_it_read_them(counted: Counted) -> None:
-    database = marble.Database(counted.table._backend)
+    database = marble.Database(counted.table._router)
     database.sql("select price from orders limit 0")  # The first query looks at what texts there are.
     before = counted.blocks_read
     found = database.sql("select * from orders where city = 'city3' and id < 20 order by id")

@@ -42,11 +42,9 @@ def test_a_write_ends_at_its_deadline_and_takes_effect_later(db: marble.Database
     table = db.create_table("t", SCHEMA, ["id"], **layout)
     for _ in range(20):  # Until callers append by themselves.
         table.write(rows(0))
-    hurried = db.table("t")
-    hurried.write(rows(0))
-    hurried._answer_s = 1
+    db._router.change_s = 1  # For threads that have not written yet.
     with ThreadPoolExecutor(1) as thread, db._router.host.catalog.node._log.appender:
-        assert isinstance(thread.submit(hurried.write, rows(1)).exception(WAIT_S / 3), marble.OutcomeUnknownError)
+        assert isinstance(thread.submit(table.write, rows(1)).exception(WAIT_S / 3), marble.OutcomeUnknownError)
     table.write({"id": 40, "n": 1})
     deadline = time.monotonic() + WAIT_S
     while table.scan().to_table()["n"].to_pylist() != [1] * 41:
@@ -88,7 +86,9 @@ def test_ctrl_c_does_not_break_into_the_log(tmp_path: Path, monkeypatch: pytest.
         table.write(rows(0))
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
             patch.setattr(Log, "_exclusive", interrupted)
-            db.checkpoint(tmp_path / "copy") if call == "checkpoint" else db._router.host.catalog.node.shorten_log(WAIT_S)
+            db.checkpoint(tmp_path / "copy") if call == "checkpoint" else db._router.host.catalog.node.shorten_log(
+                WAIT_S
+            )
             threading.Event().wait(WAIT_S)
         table.write(rows(1))
     with marble.open(tmp_path / "db") as db:
@@ -142,7 +142,7 @@ def test_the_engine_tells_each_who_waits_for_its_last_work(db: marble.Database) 
 def test_a_drop_comes_after_the_writes_from_before_it(
     db: marble.Database, layout: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("marble.database.database.DROP_S", WAIT_S)
+    monkeypatch.setattr("marble.router.router.DROP_S", WAIT_S)
     table = db.create_table("t", SCHEMA, ["id"], merge={"n": "sum"}, **layout)
     written = [table.write_async({"id": key, "n": 1}) for key in range(300)]
     db.drop_table("t")

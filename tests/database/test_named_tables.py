@@ -9,8 +9,9 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble.database.partitions import Partitions
 from marble.errors import UsageError
+from marble.router.route import GroupRoute
+from marble.router.router import Router
 from marble.sql.naming import named_tables
 
 NAMES = ("a.b", "Stock", "order", "orders", "p1", "tables", "v")
@@ -30,18 +31,18 @@ def db(tmp_path_factory: pytest.TempPathFactory) -> Iterator[marble.Database]:
 def read(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     """The tables of each scan of the present state, and of each state that is held for several scans."""
     asked: list[list[str]] = []
-    scan, hold = Partitions.scan, Partitions.hold
+    scan, hold = GroupRoute.scan, Router.hold
 
-    def scanned(self: Partitions, table: Any, request: Any) -> Any:
-        asked.append([table.name])
-        return scan(self, table, request)
+    def scanned(self: GroupRoute, request: Any) -> Any:
+        asked.append([self.table.name])
+        return scan(self, request)
 
-    def held(self: Partitions, tables: Sequence[Any], query: Any) -> Any:
+    def held(self: Router, tables: Sequence[Any], query: Any) -> Any:
         asked.append([table.name for table in tables])
         return hold(self, tables, query)
 
-    monkeypatch.setattr(Partitions, "scan", scanned)
-    monkeypatch.setattr(Partitions, "hold", held)
+    monkeypatch.setattr(GroupRoute, "scan", scanned)
+    monkeypatch.setattr(Router, "hold", held)
     return asked
 
 

@@ -70,7 +70,7 @@ def test_a_frame_is_written_as_the_table_has_its_columns(orders: marble.Table, f
 def test_all_ways_to_write_take_frames(orders: marble.Table) -> None:
     orders.write(FRAME[:1], if_absent=True)
     orders.write_async(FRAME[1:2]).result(30)
-    with marble.Database(orders._backend).transaction() as transaction:
+    with marble.Database(orders._router).transaction() as transaction:
         transaction.write(orders, FRAME[2:])
     assert orders.scan().to_table().to_pylist() == ROWS
 

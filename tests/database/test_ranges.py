@@ -1,10 +1,9 @@
-"""What a user says of keys, order and moments: against a list of rows, on a state machine without Raft."""
+"""What a user says of keys, order and moments: against a list of rows."""
 
 from __future__ import annotations
 
-import datetime
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from decimal import Decimal
 from typing import Any
@@ -12,18 +11,18 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
-from reference.machine_backend import MachineBackend
 
+import marble
 from marble.database import Database, Table, Transaction
 from marble.errors import ConditionError, UsageError
-from marble.lsm.machine import TableMachine
 
 SCHEMA = pa.schema([("city", pa.string()), ("at", pa.int32()), ("n", pa.int64()), ("v", pa.float64())])
 
 
 @pytest.fixture
-def db() -> Database:
-    return Database(MachineBackend())
+def db() -> Iterator[Database]:
+    with marble.open(":memory:", retention=3) as opened:
+        yield opened
 
 
 def trips(count: int, seed: int = 1) -> list[dict[str, Any]]:
@@ -126,10 +125,7 @@ def test_delete_range_needs_bounds(table: Table) -> None:
         table.delete_range()
 
 
-def test_past_states() -> None:
-    backend = MachineBackend()
-    backend.machine = TableMachine(retention=3)
-    db = Database(backend)
+def test_past_states(db: Database) -> None:
     table = db.create_table("t", pa.schema([("k", pa.int64()), ("v", pa.int64())]), ["k"])
     indexes = [table.write(pa.record_batch({"k": [1], "v": [i]})) for i in range(5)]
     for i in (1, 2, 3, 4):
@@ -159,7 +155,7 @@ class TestTransaction:
         assert t.index == db.status()["applied_index"]
 
     def test_an_error_in_the_block_changes_nothing(self, db: Database, table: Table) -> None:
-        before = db.status()
+        before = db.status()["last_index"]
 
         def change(last: Callable[[Transaction], object]) -> None:
             with db.transaction() as t:
@@ -172,7 +168,7 @@ class TestTransaction:
             change(lambda t: t.write(table, pa.record_batch({"x": [1]})))
         with pytest.raises(UsageError, match="no table 'nope'"):
             change(lambda t: t.delete("nope", 1))
-        assert db.status() == before
+        assert db.status()["last_index"] == before
 
     def test_of_one_change_is_that_change(self, db: Database, table: Table) -> None:
         with db.transaction() as t:
@@ -180,11 +176,11 @@ class TestTransaction:
         assert t.index == db.status()["applied_index"]
 
     def test_without_changes_is_nothing(self, db: Database) -> None:
-        before = db.status()
+        before = db.status()["last_index"]
         with db.transaction() as t:
             pass
         assert t.index is None
-        assert db.status() == before
+        assert db.status()["last_index"] == before
 
     def test_is_used_once_and_inside_of_its_block(self, db: Database, table: Table) -> None:
         t = db.transaction()
@@ -224,8 +220,8 @@ class TestOptions:
         table.write_async(pa.record_batch({"k": ["a"], "n": [-1]})).result()
         with db.transaction() as t:
             t.write(table, pa.record_batch({"n": [10], "k": ["b"]}))
-        epoch = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-        assert [tuple(row.values()) for row in found(table)] == [("a", 3, 3, epoch), ("b", 12, 2, epoch)]
+        assert [tuple(row.values())[:3] for row in found(table)] == [("a", 3, 3), ("b", 12, 2)]
+        assert all(row["seen"].year > 2025 for row in found(table))
         assert table.info.options.merge == (("n", "sum"), ("rows", "count"))
 
     def test_what_a_write_leaves_out_stays_where_it_would_be_merged(self, db: Database) -> None:
@@ -280,7 +276,6 @@ class TestOptions:
             ({"ttl": 5, "ttl_column": "k"}, "rows cannot live by a string"),
             ({"ttl": 5, "ttl_column": "n", "ttl_stamped": True, "merge": {"n": "max"}}, "neither key nor merged"),
             ({"compression": "gzip"}, "compression is 'lz4', 'zstd' or None"),
-            ({"replicated": False}, "no local tables here"),
         ],
     )
     def test_what_does_not_fit_is_refused(self, db: Database, options: dict[str, Any], says: str) -> None:

@@ -187,7 +187,7 @@ def test_a_closed_database_is_forgotten(tmp_path: Path) -> None:
     database = marble.open(tmp_path / "other")
     database.create_table("orders", ORDERS, key=["id"])
     assert database.sql("select * from orders").num_rows == 0
-    left = weakref.ref(database._backend)
+    left = weakref.ref(database._router)
     database.close()
     del database
     gc.collect()
@@ -310,7 +310,7 @@ def test_an_error_of_a_read_comes_out_as_it_is(db: marble.Database, monkeypatch:
     def fail(*given: object) -> None:
         raise marble.UnavailableError("the disk hangs")
 
-    monkeypatch.setattr(type(db._backend), "scan", fail)
+    monkeypatch.setattr("marble.node.local_replica.LocalReplica.scan", fail)
     with pytest.raises(marble.UnavailableError, match=r"^the disk hangs$"):
         db.sql("select * from orders")
 

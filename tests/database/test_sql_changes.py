@@ -17,7 +17,7 @@ import marble
 import marble.database.sql_changes as sql_changes
 from marble.commands.cli import main
 from marble.database import sql_attempts
-from marble.database.read_arguments import Backend
+from marble.router.router import Router
 
 ORDERS = pa.schema(
     [
@@ -80,14 +80,14 @@ def test_a_row_that_changes_meanwhile_is_judged_again(db: marble.Database, monke
     """Others write between each read and the write that depends on it."""
     orders = db.table("orders")
     others: list[Callable[[], object]] = []
-    change = type(db._partitions).change
+    change = type(db._router).change
 
     def late(*given: object, **named: object) -> object:
         if others:
             others.pop()()
         return change(*given, **named)
 
-    monkeypatch.setattr(type(db._partitions), "change", late)
+    monkeypatch.setattr(type(db._router), "change", late)
     others.append(lambda: orders.write(pa.Table.from_pylist([order(0) | {"city": "Bonn"}], ORDERS)))
     others.append(lambda: orders.write(pa.Table.from_pylist([order(3) | {"price": 100.0}], ORDERS)))
     others.append(lambda: orders.delete([6]))
@@ -193,11 +193,11 @@ def test_threads_that_change_one_row_take_turns(
 def test_no_row_is_changed_twice_if_others_keep_writing(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
     make, failures = sql_changes.make, []
 
-    def disturbed(backend: Backend, plans: Sequence[sql_changes.Plan], asking: sql_changes.Asking) -> int | None:
+    def disturbed(router: Router, plans: Sequence[sql_changes.Plan], asking: sql_changes.Asking) -> int | None:
         if any(8 in rows.column("id").to_pylist() for plan in plans for rows in plan.rows) and len(failures) < 3:
             failures.append(sum(len(rows) for plan in plans for rows in plan.rows))
             raise marble.ConditionError("somebody else wrote")
-        return make(backend, plans, asking)
+        return make(router, plans, asking)
 
     monkeypatch.setattr(sql_changes, "make", disturbed)
     monkeypatch.setattr(sql_attempts, "UPDATE_ATTEMPTS", 3)

@@ -66,14 +66,14 @@ def test_a_row_that_comes_meanwhile_is_seen(db: marble.Database, monkeypatch: py
         lambda: stock.write(pa.table({"item": ["pen"], "n": [100], "place": ["b"]})),
         lambda: stock.write(pa.table({"item": ["cup"], "n": [50], "place": ["c"]})),
     ]
-    change = type(db._partitions).change
+    change = type(db._router).change
 
     def late(*given: object, **named: object) -> object:
         if others:
             others.pop()()
         return change(*given, **named)
 
-    monkeypatch.setattr(type(db._partitions), "change", late)
+    monkeypatch.setattr(type(db._router), "change", late)
     db.sql("insert into stock values ('cup', 1, 'x'), ('pen', 1, 'x') on conflict do update set n = n + excluded.n")
     assert rows(db) == [("cup", 51, "c"), ("ink", 1, "a"), ("pen", 101, "b")]
 
@@ -211,10 +211,10 @@ def test_an_insert_never_overwrites_a_row_that_comes_meanwhile(
 ) -> None:
     stock, change, other = (
         db.table("stock"),
-        type(db._partitions).change,
+        type(db._router).change,
         {"item": str(count - 1), "n": -1, "place": ""},
     )
-    monkeypatch.setattr(type(db._partitions), "change", lambda *given: stock.write(other) and change(*given))
+    monkeypatch.setattr(type(db._router), "change", lambda *given: stock.write(other) and change(*given))
     with pytest.raises(error, match="there is a row"):
         db.sql("insert into stock (item, n) select range::text, range from range(?)", [count])
     assert stock.get(other["item"]) == other

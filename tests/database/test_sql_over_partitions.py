@@ -47,7 +47,7 @@ def test_each_row_gets_its_own_values(text: str) -> None:
         with marble.open(":memory:") as db:
             table = db.create_table("t", ROWS.schema, ["id"], partitions=partitions)
             table.write(ROWS)
-            returned = sql.run(db._partitions, f"{text} returning *", None, ask)
+            returned = sql.run(db._router, f"{text} returning *", None, ask)
             assert returned.num_rows
             return table.scan().to_table().to_pylist(), returned.sort_by("id").to_pylist(), len(asked)
 

@@ -8,11 +8,11 @@ from random import Random
 from typing import Any
 
 import pyarrow as pa
-from reference.machine_backend import MachineBackend
 
+import marble
 from marble.database import Database, Table
+from marble.database.window import commit
 from marble.errors import ConditionError, UsageError
-from marble.lsm import payload
 from marble.model.changes import ALTER, BEFORE, DELETE, DELETE_RANGE, DROP, END, KEY, OPERATION, WRITE
 from marble.model.requests import TableChange
 from marble.model.table_options import TableOptions
@@ -95,22 +95,21 @@ def disturb(db: Database, random: Random) -> None:
 
 def repeat(db: Database, table: Table, batch: pa.RecordBatch) -> None:
     """Send a write twice under one stamp, as a client does whose answer was lost."""
-    backend = db._backend
+    backend = db._router.host.catalog
     session = backend.propose(EntryKind.OPEN_SESSION, 0, None).result(30).value
     for _ in range(2):
         backend.write_entry(table.info, batch, stamp=Stamp(session, 1)).result(30)
 
 
 class Mirror:
-    """Does again what changes say, beginning with empty tables without log or files."""
+    """Does again what changes say, beginning with empty tables in memory."""
 
     def __init__(self, tables: Iterable[Table]) -> None:
-        self._backend = MachineBackend()
-        self.db = Database(self._backend)
+        self.db = marble.open(":memory:")
         for table in tables:
             # Its rows come with the times that they have.
             options = TableOptions(merge=table.info.options.merge)
-            self._backend.create_table(table.name, table.schema, table.key, options, False)
+            self.db._router.create_table(table.name, table.schema, table.key, options)
 
     def do(self, name: str, batch: pa.RecordBatch) -> None:
         info = self.db.table(name).info
@@ -135,8 +134,7 @@ class Mirror:
             first = end
 
     def _change(self, change: TableChange) -> None:
-        kind, table, data = payload.encode_changes([change])
-        self._router.host.catalog.propose(kind, table, data)
+        commit(self.db._router, [change])
 
     def rows(self, name: str) -> list[dict[str, object]]:
         return self.db.table(name).scan().to_table().to_pylist()

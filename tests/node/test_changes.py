@@ -14,7 +14,7 @@ import pytest
 from node.changes import PLAIN, Mirror, create, disturb
 
 import marble
-from marble.database import Database, Table
+from marble.database import Table
 from marble.errors import UsageError
 from marble.model.changes import INDEX, KEY, OPERATION
 from marble.transport.wire.acks import Stamp
@@ -191,7 +191,7 @@ def test_what_is_older_than_an_age_goes_with_the_next_snapshot(
 def test_a_write_that_is_sent_twice_is_one_change(tmp_path: Path) -> None:
     with marble.open(tmp_path) as db:
         table = db.create_table("t", PLAIN, key=["id"])
-        backend = db._backend
+        backend = db._router.host.catalog
         session = backend.propose(EntryKind.OPEN_SESSION, 0, None).result(DEADLINE_S).value
         futures = []
         for sequence in (1, 2, 1, 3, 2, 3):
@@ -218,7 +218,7 @@ def test_a_dropped_table_says_so_and_another_of_its_name_is_another(tmp_path: Pa
         with pytest.raises(UsageError, match="has been dropped"):
             old.changes()
     with marble.open(tmp_path) as db:
-        assert [change[0] for change in operations(Table(db._backend, old_info))] == ["write", "drop"]
+        assert [change[0] for change in operations(Table(db._router, old_info))] == ["write", "drop"]
 
 
 def test_tables_of_this_node_have_a_log_of_their_own(tmp_path: Path) -> None:
@@ -248,14 +248,6 @@ def test_keys_are_comparable_with_the_ends_of_ranges(tmp_path: Path) -> None:
                     low, end = change[KEY], change["_marble_end"]
                     cache = {key: value for key, value in cache.items() if not low <= key < end}
         assert sorted(cache.values()) == table.scan().to_table()["id"].to_pylist() == [-5, -4, -3, 3, 4]
-
-
-def test_a_database_without_a_log_says_so() -> None:
-    from reference.machine_backend import MachineBackend
-
-    db = Database(MachineBackend())
-    with pytest.raises(UsageError, match="no log"):
-        db.create_table("t", PLAIN, key=["id"]).changes()
 
 
 def test_a_table_that_goes_before_its_state_comes_is_dropped_all_the_same(tmp_path: Path) -> None:

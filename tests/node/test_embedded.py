@@ -271,6 +271,7 @@ def test_no_thread_is_left_behind(tmp_path: Path) -> None:
             "marble-apply-1",
             "marble-snapshot-1",
             "marble-compact-1",
+            "marble-replies",
         }
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("marble-")]
 

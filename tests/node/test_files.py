@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from node.databases import database_on
 
-import marble
 from marble._core.raft import Proposal
 from marble.errors import CorruptionError, UnavailableError
 from marble.lsm import payload
@@ -17,7 +17,6 @@ from marble.lsm.files import TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
 from marble.model.machine import Pace
-from marble.node.local_replica import LocalReplica
 from marble.node.node import Node
 from marble.node.options import NodeOptions
 from marble.node.pending_requests import PendingRequests
@@ -57,7 +56,7 @@ def test_a_node_flushes_compacts_and_finds_it_all_again(tmp_path: Path) -> None:
     machine = Watched(files)
     node = Node(NodeOptions("files", 1, {1: "here"}, snapshot_distance=3, purge_tail=0), files, machine)
     node.start()
-    table = marble.Database(LocalReplica(node, machine)).create_table("t", SCHEMA, key=["k"])
+    table = database_on(node, machine).create_table("t", SCHEMA, key=["k"])
     for turn in range(30):
         table.write(rows(40 * turn, value=f"{turn}"))
     node.snapshot().result(30)
@@ -78,7 +77,7 @@ def test_a_table_larger_than_what_may_be_in_memory(tmp_path: Path) -> None:
     machine = TableMachine(files=TableFiles(files), policy=SMALL)
     node = Node(NodeOptions("files", 1, {1: "here"}, memory_bytes_max=20_000), files, machine)
     node.start()
-    table = marble.Database(LocalReplica(node, machine)).create_table("t", SCHEMA, key=["k"])
+    table = database_on(node, machine).create_table("t", SCHEMA, key=["k"])
     for turn in range(40):
         table.write(rows(100 * turn))
     assert table.count_rows() == 4000  # Small writes may be answered before they are applied.
@@ -106,7 +105,7 @@ def test_writers_wait_while_files_lag_behind_and_are_refused_in_the_end(tmp_path
     options = NodeOptions("files", 1, {1: "here"}, backlog_bytes_max=1000, propose_timeout_s=5.0)
     node = Node(options, files, machine)
     node.start()
-    database = marble.Database(LocalReplica(node, machine))
+    database = database_on(node, machine)
     table = database.create_table("t", SCHEMA, key=["k"])
     node.stop()
 

@@ -17,15 +17,10 @@ import pytest
 
 import marble
 import marble.aio
-from marble._core.rows import GatheredWrites, PlainTable
+from marble._core.router import Sequencer
 from marble.database import Consistency, Database, Table
-from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
-from marble.node import engine
-from marble.node.inbox import Inbox
-from marble.node.local_replica import LocalReplica
-from marble.runtime.lazy_future import LazyFuture
-from marble.runtime.settling import is_completing
-from marble.runtime.workers import Worker
+from marble.errors import MarbleError, OutcomeUnknownError, UsageError
+from marble.router.tasks import is_calling_back
 
 SCHEMA = pa.schema([pa.field("id", pa.int64(), nullable=False), pa.field("v", pa.int64())])
 WAIT_S = 30.0
@@ -39,11 +34,6 @@ def row(key: int, value: int) -> pa.RecordBatch:
 def db(tmp_path: Path) -> Iterator[Database]:
     with marble.open(tmp_path) as database:
         yield database
-
-
-def backend(db: Database) -> LocalReplica:
-    assert isinstance(db._backend, LocalReplica)
-    return db._backend
 
 
 both_groups = pytest.mark.parametrize("replicated", [True, False])
@@ -243,68 +233,6 @@ def test_a_delete_comes_after_the_merges_before_it(db: Database) -> None:
         assert table.get(1) == {"id": 1, "n": 5}
 
 
-def test_gathered_writes_wait_within_bounds_and_nothing_passes_them() -> None:
-    taken: list[GatheredWrites[LazyFuture]] = []
-    inbox = Inbox(20 << 20, 1 << 20, lambda: None)
-    table = PlainTable(1, SCHEMA, [0])
-    batch = pa.record_batch([pa.array(range(500)), pa.array(range(500))], schema=SCHEMA)
-
-    def write_until_full() -> None:
-        while True:  # Nobody takes anything.
-            gathered = inbox.gathered
-            if gathered is None or gathered.add(0, table, batch) is None:
-                assert inbox.gather(0, table, batch, taken.append) is not None
-
-    with pytest.raises(UnavailableError, match="too many"):
-        write_until_full()
-    for _ in range(inbox.actions.qsize()):
-        inbox.actions.get()()
-        assert inbox.has_offers
-        inbox.release(sum(offer.proposal.nbytes for _, offer in inbox.take(taken[-1], 0.0)))
-    assert len(taken) == 3
-    assert not inbox.has_offers
-
-
-def test_a_write_waits_all_the_while_that_the_engine_takes_it() -> None:
-    inbox = Inbox(20 << 20, 1 << 20, lambda: None)
-    inbox.gather(0, PlainTable(1, SCHEMA, [0]), row(1, 1), lambda taken: None)
-    gathered = inbox.gathered
-    assert gathered is not None
-
-    class Taken:
-        """The engine comes between two looks."""
-
-        @property
-        def taken(self) -> bool:
-            assert gathered is not None
-            return bool(inbox.take(gathered, 0.0))
-
-    inbox.gathered = Taken()  # type: ignore[assignment]
-    assert inbox.has_offers
-
-
-def test_what_is_gathered_while_something_else_is_offered_counts_once() -> None:
-    inbox = Inbox(20 << 20, 1 << 20, lambda: None)
-
-    class Growing:
-        taken, looks = False, 0
-
-        @property
-        def nbytes(self) -> int:
-            self.looks += 1
-            return self.looks
-
-        def take(self) -> list[object]:
-            return []
-
-    growing = Growing()
-    inbox.gathered = growing  # type: ignore[assignment]
-    inbox.offer(0, lambda: None)
-    assert inbox.has_offers
-    assert inbox.take(growing, 0.0) == []  # type: ignore[arg-type]
-    assert not inbox.has_offers
-
-
 def test_threads_that_wait_share_syncs_and_none_starves(db: Database) -> None:
     table = db.create_table("t", SCHEMA, ["id"])
     table.write(row(0, 0))
@@ -392,38 +320,28 @@ def test_a_dropped_table_takes_nothing(db: Database) -> None:
 
 
 @pytest.mark.parametrize("partitions", [None, 4])
-def test_a_callback_that_would_wait_for_its_own_thread_hears_so_at_once(db: Database, partitions: int | None) -> None:
+def test_a_callback_writes_and_waits(db: Database, partitions: int | None) -> None:
     table = db.create_table("t", SCHEMA, ["id"], partitions=partitions)
-    told: Future[MarbleError] = Future()
-    others: list[Future[int]] = []
 
-    def call_back(_: Future[int]) -> None:
-        others.extend(table.write_async(row(i, i)) for i in range(100))
-        try:
-            table.write(row(1000, 1000))
-        except MarbleError as error:
-            told.set_result(error)
+    def write_more() -> int:
+        for i in range(100):
+            table.write_async(row(i, i))
+        return table.write(row(100, 100))
 
-    table.write_async(row(0, 0)).add_done_callback(call_back)
-    error = told.result(WAIT_S)
-    assert isinstance(error, OutcomeUnknownError)
-    assert "use write_async there" in str(error)
-    for other in others:
-        assert other.result(WAIT_S) > 0
-    assert table.write(row(2000, 2000)) > 0
-    assert {0, *range(100), 2000} <= set(table.scan().to_table()["id"].to_pylist())
+    assert found_in_callback(table, write_more) > 0
+    assert table.scan().to_table()["id"].to_pylist() == [*range(101)]
 
 
 PLACES = {"replicated": {}, "own": {"replicated": False}, "partitions": {"partitions": 2}}
 
 
 def found_in_callback(written: Table, read: Callable[[], object]) -> object:
-    """What `read` gives on the engine's thread."""
+    """What `read` gives on the thread of callbacks."""
     found: Future[object] = Future()
 
     def call_back(_: Future[int]) -> None:
         try:
-            found.set_result(read() if is_completing() else found)
+            found.set_result(read() if is_calling_back() else found)
         except BaseException as error:
             found.set_exception(error)
 
@@ -432,15 +350,9 @@ def found_in_callback(written: Table, read: Callable[[], object]) -> object:
 
 
 @pytest.mark.slow(sample=2)
-@pytest.mark.parametrize("quick", [True, False], ids=["by the engine", "by another thread"])
 @pytest.mark.parametrize(("read", "written"), [*itertools.product(PLACES, repeat=2)])
-def test_a_callback_reads_what_was_acknowledged(
-    db: Database, monkeypatch: pytest.MonkeyPatch, read: str, written: str, quick: bool
-) -> None:
+def test_a_callback_reads_what_was_acknowledged(db: Database, read: str, written: str) -> None:
     table, other = (db.create_table(name, SCHEMA, ["id"], **PLACES[at]) for name, at in (("t", read), ("u", written)))
-    monkeypatch.setattr(engine, "CALLBACK_WAIT_S", WAIT_S)
-    if not quick:
-        monkeypatch.setattr(Worker, "quick", False)
     with ThreadPoolExecutor(1) as threads:
         beside = threads.submit(lambda: [table.write(row(1, count)) for count in range(200)])
         for count in range(20):
@@ -489,10 +401,10 @@ def test_a_write_waits_no_longer_than_its_time_for_an_engine_that_hangs(db: Data
     table = db.create_table("t", SCHEMA, ["id"], merge={"v": "sum"})
     table.write(row(1, 1))
     hangs, goes_on = threading.Event(), threading.Event()
-    backend(db).node._engine.call(lambda: (hangs.set(), goes_on.wait(WAIT_S)))
+    db._router.host.catalog.node._engine.call(lambda: (hangs.set(), goes_on.wait(WAIT_S)))
     assert hangs.wait(WAIT_S)
-    with pytest.raises(OutcomeUnknownError, match="no answer within"):
-        table._writer.write(row(1, 2**63 - 1), 0.01)  # Only the engine can put the refusal into words.
+    with pytest.raises(OutcomeUnknownError, match="may still take effect"):
+        Sequencer(0.01).run(table._write_of(row(1, 2**63 - 1)))  # Only the engine can put the refusal into words.
     goes_on.set()
     table.write(row(1, 2))
     assert table.get(1) == {"id": 1, "v": 3}

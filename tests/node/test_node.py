@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from node.databases import database_on
 
 from marble._core.raft import Proposal
 from marble.config.members import encode_members
-from marble.database import Database
 from marble.errors import InvariantError, NotLeaderError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -494,7 +494,7 @@ def test_a_node_alone_answers_reads_without_its_engine(tmp_path: Path) -> None:
     node = make(tmp_path, read_timeout_s=0.2)
     release: Future[None] = Future()
     try:
-        table = Database(LocalReplica(node, node.machine)).create_table("t", pa.schema([("k", pa.int8())]), ["k"])
+        table = database_on(node, node.machine).create_table("t", pa.schema([("k", pa.int8())]), ["k"])
         table.write(pa.record_batch({"k": pa.array([1], pa.int8())}))
         node.call(lambda raft: release.result(DEADLINE_S))
         assert table.get(1) == {"k": 1}

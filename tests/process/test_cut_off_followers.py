@@ -33,7 +33,7 @@ with marble.connect(sys.argv[1], timeout_s=60) as db, ThreadPoolExecutor(len(KIN
         table.write(rows)
         take(changes)
     taking = [pool.submit(take, changes) for changes in followed]
-    parts = [db.table("asleep").partition(number)._backend for number in range(3)]
+    parts = [db.table("asleep").partition(number)._route.group for number in range(3)]
     for _ in range(600):
         if all(part.status()["quiesced"] for part in parts):
             break

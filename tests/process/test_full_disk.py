@@ -176,7 +176,7 @@ def eventually(holds):
         assert time.monotonic() < deadline
 
 def is_full(worker):
-    return worker._backend._near.backend.node.lacks_space
+    return worker._router.host.catalog.node.lacks_space
 
 config = marble.RaftClusterConfig("c", [f"127.0.0.1:{7000 + node}" for node in (1, 2, 3)])
 url = "grpc://" + ",".join(config.endpoints.values())
@@ -199,13 +199,13 @@ FULL = (3,)
 filling.result(60)
 with marble.connect(url, timeout_s=60) as new:  # Nothing has been written into the partitions since.
     new.table("parts").write(rows)
-assert workers[3]._backend.replica_for(None, "linearizable") is None
+assert workers[3]._router.catalog.reader(None, "linearizable") is None
 assert workers[3].table("ballast").count_rows() == 100
 workers[3].close()
 workers[3] = marble.serve(config, small, node=3)  # As a client, if its node cannot start.
 assert workers[3].table("parts").count_rows() == len(rows)
 ask("empty")
-eventually(lambda: workers[3]._backend._near.backend is not None and not is_full(workers[3]))
+eventually(lambda: workers[3]._router.host.catalog is not None and not is_full(workers[3]))
 for each in (db, *workers.values()):
     each.close()
 print("whole")

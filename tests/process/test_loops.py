@@ -18,7 +18,7 @@ from server.cluster import eventually
 
 import marble
 import marble.aio
-from marble.transport.stream import limits
+from marble.client import watchdog
 
 SCHEMA = pa.schema([("id", pa.string()), ("value", pa.binary())])
 CALLS = 24
@@ -41,7 +41,7 @@ def test_a_loop_goes_on_while_its_node_reads_nothing(
 ) -> None:
     """Only the loop lets the node go on, so calls would fail if it waited for the connection."""
     pid, url = node
-    monkeypatch.setattr(limits, "SILENCE_MAX_S", 600.0)
+    monkeypatch.setattr(watchdog, "SILENCE_MAX_S", 600.0)
     monkeypatch.setattr("marble.client.watchdog.SILENCE_MAX_S", 600.0)
     monkeypatch.setattr("marble.client.watchdog.StreamWatchdog._questions", lambda *_: [])
     if kind == "alone":

@@ -12,7 +12,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pyarrow as pa
 import pyarrow.flight as fl
@@ -24,15 +23,14 @@ from process.test_kill import DEADLINE_S, wait_for
 import marble
 import marble.aio
 from marble.aio.patience import Patience
-from marble.client import client
+from marble.client import group_nodes, watchdog
 from marble.client.changes import RemoteSource
-from marble.client.client import ClientOptions
+from marble.client.client import ClientOptions, ClusterClient
 from marble.client.moving_scan import MovingScan
 from marble.errors import UnavailableError
-from marble.server.serving import WorkerTables
+from marble.node.host import NodeHost
+from marble.router.router import Router
 from marble.transport.port.relay import WATCH_WAIT_S
-from marble.transport.security.files import PLAIN
-from marble.transport.stream import limits
 
 CONNECT_S = 2.0
 """What an attempt to connect may take otherwise."""
@@ -68,10 +66,10 @@ def test_a_worker_that_only_follows_a_partition_goes_on_with_its_next_leader(tmp
     """One for which no node is free."""
     with limited(tmp_path, 3, "1000") as (nodes, url), marble.connect(url, timeout_s=DEADLINE_S) as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=3)
-        config = marble.RaftClusterConfig(db.status()["cluster_id"], url.removeprefix("grpc://").split(","))
+        cluster = ClusterClient(url.removeprefix("grpc://").split(","), ClientOptions(DEADLINE_S), members=list)
         rows = [{"id": key, "value": b""} for key in range(30)]
         with (
-            marble.Database(WorkerTables(config, ClientOptions(DEADLINE_S), lambda: PLAIN)) as worker,
+            marble.Database(Router(NodeHost(None, 1 << 24, is_guest=True), cluster, DEADLINE_S)) as worker,
             ThreadPoolExecutor(1) as pool,
             worker.table("t").changes() as changes,
         ):
@@ -144,13 +142,13 @@ def test_the_time_for_a_lease_holds_for_finding_its_partition(tmp_path: Path) ->
 
 
 def test_closing_does_not_wait_for_reads_that_were_cancelled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "ATTEMPT_TIMEOUT_S", 10 * DEADLINE_S)
-    asking, act = threading.Semaphore(0), client.act
+    monkeypatch.setattr(group_nodes, "ATTEMPT_TIMEOUT_S", 10 * DEADLINE_S)
+    asking, act = threading.Semaphore(0), group_nodes.act
 
     async def main(url: str, node: int) -> None:
         db = await marble.aio.connect(url, timeout_s=10 * DEADLINE_S)
         table = await db.table("t")
-        monkeypatch.setattr(client, "act", lambda *args, **named: (asking.release(), act(*args, **named))[1])
+        monkeypatch.setattr(group_nodes, "act", lambda *args, **named: (asking.release(), act(*args, **named))[1])
         os.kill(node, signal.SIGSTOP)
         os.waitpid(node, os.WUNTRACED)
         try:
@@ -176,8 +174,8 @@ def test_a_large_write_leaves_a_paused_leader_when_another_is_elected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Neither its silence nor a question to it ends the wait.
-    monkeypatch.setattr(limits, "SILENCE_MAX_S", 10 * DEADLINE_S)
-    monkeypatch.setattr(limits, "SLOW_BYTES_PER_S", 1)
+    monkeypatch.setattr(watchdog, "SILENCE_MAX_S", 10 * DEADLINE_S)
+    monkeypatch.setattr(watchdog, "SLOW_BYTES_PER_S", 1)
     rows = [{"id": key, "value": bytes(1 << 20)} for key in range(3)]
     with limited(tmp_path, 3, "1000") as (nodes, url), marble.connect(url, timeout_s=DEADLINE_S) as db:
         table = db.create_table("t", SCHEMA, ["id"])
@@ -229,34 +227,6 @@ def test_a_scan_leaves_a_paused_node_if_its_state_is_kept_elsewhere_and_else_wai
         finally:
             os.kill(leader, signal.SIGCONT)
         assert waiting.result(DEADLINE_S)["id"].to_pylist() == [*keys]
-
-
-@pytest.mark.parametrize("then", ["write", "close"])
-def test_nobody_waits_for_a_paused_leader_to_end_a_stream_that_owes_nothing(tmp_path: Path, then: str) -> None:
-    """After a refusal on the shared stream, a table writes on a stream of its own for a while."""
-    row = {"id": 1, "value": 1}
-    with limited(tmp_path, 3, "1000") as (nodes, url), ThreadPoolExecutor(1) as pool:
-        with marble.connect(url, timeout_s=DEADLINE_S) as other, marble.connect(url, timeout_s=DEADLINE_S) as db:
-            table = db.create_table("t", pa.schema([("id", pa.int64()), ("value", pa.int64())]), ["id"])
-            other.table("t").alter(widen={"value": pa.float64()})
-            leader = nodes.processes[other.status()["leader_id"]].pid
-            with mock.patch.object(limits, "ALONE_MIN_S", 10 * DEADLINE_S):
-                with pytest.raises(marble.UsageError):
-                    table.write({"id": 1, "value": 2**53 + 1})
-                before = table.write(row)
-            stream = table._writer._stream
-            assert stream._alone_until > time.monotonic()
-            os.kill(leader, signal.SIGSTOP)
-            os.waitpid(leader, os.WUNTRACED)
-            try:
-                if then == "write":
-                    stream._alone_until = 0.0
-                    stream.expire(time.monotonic())
-                    assert table.write(row) > before
-                else:
-                    pool.submit(stream.close, 10 * DEADLINE_S).result(DEADLINE_S)
-            finally:
-                os.kill(leader, signal.SIGCONT)
 
 
 def test_an_idle_stream_that_is_relayed_goes_on_with_the_next_leader(tmp_path: Path) -> None:

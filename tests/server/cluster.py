@@ -140,6 +140,10 @@ class Cluster:
             lambda: all(map(first.is_there, self.servers)), "all nodes: partitions begin on those that are there"
         )
 
+    @property
+    def url(self) -> str:
+        return "grpc://" + ",".join(self.config.endpoints.values())
+
     def _elect(self) -> bool:
         """Whether there is a leader; otherwise call for one, as every test would first wait for the election timeout."""
         pause = threading.Event()

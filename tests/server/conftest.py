@@ -10,7 +10,6 @@ import pytest
 from server.cluster import WAIT_S, Cluster
 
 import marble
-from marble.client.client import ClientOptions, ClusterClient
 from marble.database import Database
 
 
@@ -53,7 +52,7 @@ def db(way: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Dat
         return
     shared: Cluster = request.getfixturevalue("shared")
     if way == "remote":
-        with Database(ClusterClient(tuple(shared.config.endpoints.values()), ClientOptions(WAIT_S))) as database:
+        with marble.connect(shared.url, timeout_s=WAIT_S) as database:
             yield database
         return
     yield shared.servers[shared.follower() if way == "follower" else shared.leader()].database

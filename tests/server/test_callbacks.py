@@ -15,8 +15,7 @@ import pytest
 from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
-from marble.errors import MarbleError, OutcomeUnknownError, UsageError
-from marble.runtime import settling
+from marble.errors import MarbleError, UsageError
 
 SUMS = pa.schema([("id", pa.int64()), ("sum", pa.int64())])
 FLOOD = 6000
@@ -81,16 +80,14 @@ def test_a_callback_writes_into_several_partitions(db: marble.Database) -> None:
     assert sum(table.scan().to_table()["sum"].to_pylist()) == 50
 
 
-@pytest.mark.parametrize("way", ["remote"])
-def test_a_callback_that_waits_in_vain_is_told_so(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(settling, "TELLING_WAIT_S", 0.05)
-    table = db.create_table("awaited", SUMS, ["id"])
-    table.write({"id": 0, "sum": 0})
-    raised = in_a_callback(table, lambda: table.write_async({"id": 9, "sum": 1}).result())
-    assert isinstance(raised, OutcomeUnknownError)
-    assert "cannot wait for another call" in str(raised)
-    assert "cannot wait for changes" in str(in_a_callback(table, table.changes))
-    assert table.write({"id": 0, "sum": 0})
+def test_a_callback_waits_for_a_write_and_follows_changes(db: marble.Database, way: str) -> None:
+    table = db.create_table(f"awaited_{way}", SUMS, ["id"])
+
+    def write_and_follow() -> list[int]:
+        index = table.write_async({"id": 9, "sum": 1}).result()
+        return [key for batch in table.changes(index - 1, until=index) for key in batch["id"].to_pylist()]
+
+    assert 9 in in_a_callback(table, write_and_follow)
 
 
 @pytest.mark.parametrize("partitions", [None, 2])

@@ -23,8 +23,9 @@ import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, refused, rows
 
 import marble
-from marble._core.client import CallTable
+from marble._core.client import CallTable, RemoteLink
 from marble._core.node import REFUSED
+from marble._core.router import Request, Sequencer, WriteQueue
 from marble.client.call_streams import CallStreams
 from marble.client.client import ClusterClient
 from marble.client.small_reads import _Place
@@ -35,6 +36,7 @@ from marble.model.partitioning import LOCAL_GROUP
 from marble.model.requests import TableChange
 from marble.node.node import Node
 from marble.runtime.deadlines import within
+from marble.transport.security.files import PLAIN
 from marble.transport.wire.calls import GROUP_HEADER
 from marble.transport.wire.tables import CALLS
 from marble.types import EntryKind
@@ -48,8 +50,7 @@ def connect(cluster: Cluster, timeout_s: float = 30.0) -> Database:
 
 def answered(db: Database) -> int:
     """Over how many streams of calls this client has one now."""
-    backend = db._backend
-    assert isinstance(backend, ClusterClient)
+    backend = db._router.cluster
     streams = [place.stream for place in backend._call_streams._places.values()]
     return sum(stream is not None and not stream.ended for stream in streams)
 
@@ -244,22 +245,6 @@ def test_conditions_are_told_as_ever(shared: Cluster) -> None:
             assert lease.token > 0
 
 
-def test_a_node_that_knows_no_calls_is_asked_in_the_other_ways(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("marble.transport.wire.tables.CALLS", ())
-    cluster = make_cluster(1)
-    with connect(cluster) as db:
-        table = db.create_table("t", SCHEMA, key=["id"])
-        table.write(rows(0, 5))
-        assert table.get(2) == {"id": 2, "name": "x2"}
-        with db.transaction() as t:
-            t.write(table, rows(2, 3, "y"))
-        table.delete(4)
-        assert table.get_many([2, 4]).column("name").to_pylist() == ["y2", None]
-        assert answered(db) == 0
-
-
 @pytest.mark.parametrize(
     "message", [b"short", bytes(64), b"\xff" * 64, bytes(40) + b"\xf8\xff\xff\xff" + bytes(20), bytes(1000)]
 )
@@ -316,7 +301,7 @@ def test_rights_count_for_look_ups(tmp_path: Any) -> None:
             yours = ops.table("yours")
             with marble.connect(f"grpc://{server.endpoint}", token=LEAVER) as db:
                 assert db.table("mine").get(1) == {"id": 1, "name": "x1"}
-                stolen = type(yours)(db._backend, yours.info)
+                stolen = type(yours)(db._router, yours.info)
                 with pytest.raises(ForbiddenError):
                     stolen.get(1)
                 for forbidden in (
@@ -402,9 +387,9 @@ def test_who_reads_at_the_former_leader_between_his_writes_finds_the_next_one(
         table = db.create_table("t", SCHEMA, key=["id"], partitions=partitions)
         table.write(rows(0, 1))
         if partitions is None:
-            backend, former = db._backend, cluster.leader()
+            backend, former = db._router.cluster, cluster.leader()
         else:
-            backend, former = table.partition(0)._backend, db.partitions("t")[0].leader
+            backend, former = table.partition(0)._route.group.remote, db.partitions("t")[0].leader
         heir = former % 3 + 1
         if partitions is None:
             cluster.act(former, "transfer_leadership", {"to": heir})
@@ -416,45 +401,6 @@ def test_who_reads_at_the_former_leader_between_his_writes_finds_the_next_one(
             return table.count_rows() == 1 and backend._tracker.leader == cluster.config.endpoints[heir]
 
         eventually(is_found, "the next leader")
-
-
-def writing_threads() -> list[str]:
-    return [each.name for each in threading.enumerate() if each.name.startswith("marble-put-")]
-
-
-@pytest.mark.slow
-def test_tables_take_no_thread_each_when_their_leader_has_gone(
-    make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = make_cluster()
-    with connect(cluster) as db:
-        many = [db.create_table(f"many{number}", SCHEMA, key=["id"]) for number in range(40)]
-        for table in many:
-            table.write(rows(0, 1))
-        eventually(lambda: not writing_threads(), "all on one stream")
-        begun: list[str] = []
-        start = threading.Thread.start
-        monkeypatch.setattr(threading.Thread, "start", lambda thread: (begun.append(thread.name), start(thread)))
-        cluster.stop_node(cluster.leader())
-        eventually(lambda: not any(put._pipeline.rests for put in db._backend._open_puts()), "all lines ended")
-        assert not [name for name in begun if name.startswith("marble-put-")]
-        for table in many:
-            table.write(rows(1, 2))
-        assert [table.count_rows() for table in many] == [2] * len(many)
-        eventually(lambda: not writing_threads(), "all on one stream again")
-        begun.clear()
-    assert not [name for name in begun if name.startswith("marble-put-")]
-
-
-def test_tables_that_others_drop_leave_nothing_of_their_writes(shared: Cluster) -> None:
-    with connect(shared) as db, connect(shared) as other:
-        kept = db.create_table("outlives", SCHEMA, key=["id"])
-        for number in range(40):
-            kept.write(rows(number, number + 1))
-            db.create_table("transient", SCHEMA, key=["id"]).write(rows(0, 1))
-            other.drop_table("transient")
-        eventually(lambda: gc.collect() >= 0 and len(db._backend._open_puts()) <= 5, "their streams gone")
-        assert kept.count_rows() == 40
 
 
 SOCKETS_LEFT = """
@@ -516,7 +462,7 @@ cluster.stop()
 
 
 def after_a_look_up(db: marble.Database, table: str) -> tuple[ClusterClient, _Place]:
-    found, backend = db.table(table), db._backend
+    found, backend = db.table(table), db._router.cluster
     assert found.get(1) is None
     assert isinstance(backend, ClusterClient)
     return backend, _Place(0, found.info, local=False)
@@ -642,14 +588,18 @@ def test_a_change_has_zeros_in_the_fields_that_it_does_not_use() -> None:
             heads.append(message[: CALL.size])
 
     with Listening("grpc://127.0.0.1:0") as node, fl.connect(f"grpc://127.0.0.1:{node.port}") as client:
-        with contextlib.closing(CallStreams(lambda _: client)) as streams, pytest.raises(OutcomeUnknownError):
-            streams.at(f"127.0.0.1:{node.port}").change(9, 2, 3, 4, pa.py_buffer(bytes(64)), True, WAIT_S)
-    assert heads == [CALL.pack(1, 3, 4, 2, 0, 9, 64, 1)]
+        with contextlib.closing(CallStreams(lambda _: client, lambda: PLAIN, list)) as streams:
+            queue = WriteQueue(lambda *_: None, lambda _: None, WAIT_S, ordered=False)
+            queue.open_session(3, 3)
+            queue.attach(RemoteLink(streams.open(f"127.0.0.1:{node.port}"), 2, False), (), 1 << 20)
+            with pytest.raises(OutcomeUnknownError):
+                Sequencer(WAIT_S).run(Request(queue, 9, 0, pa.py_buffer(bytes(64))))
+    assert [head[8:] for head in heads] == [CALL.pack(0, 3, 4, 2, 0, 9, 64, 1)[8:]]
 
 
 def test_a_stream_ends_when_its_node_says_so_while_a_task_looks_something_up() -> None:
     with Leaving("grpc://127.0.0.1:0") as node, fl.connect(f"grpc://127.0.0.1:{node.port}") as client:
-        with contextlib.closing(CallStreams(lambda _: client)) as streams:
+        with contextlib.closing(CallStreams(lambda _: client, lambda: PLAIN, list)) as streams:
             stream = streams.at(f"127.0.0.1:{node.port}")
             assert stream is not None
             asked = stream.get_each_async(CallTable(0, 1, pa.schema([SCHEMA.field("id")]), SCHEMA), [(1,)])

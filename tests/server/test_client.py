@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest import mock
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -21,7 +22,6 @@ from marble.client.endpoints import SEARCHES_MAX
 from marble.errors import ForbiddenError, MarbleError, UnauthenticatedError, UnavailableError, UsageError
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
-from marble.transport.stream.writes import WriteStream
 from marble.transport.wire.calls import call_options
 from marble.transport.wire.codec import HELLO_VERSION
 from marble.transport.wire.errors import to_flight_error
@@ -279,22 +279,14 @@ def test_who_hangs_is_not_followed_to_by_those_who_still_name_it(
     assert hung.asked < leader.asked
 
 
-@pytest.mark.parametrize("name", ["marble-client-watch", "marble-put-"])
 def test_close_after_ctrl_c_while_a_thread_was_started(
-    nodes: list[Node], make: Callable[..., ClusterClient], monkeypatch: pytest.MonkeyPatch, name: str
+    nodes: list[Node], make: Callable[..., ClusterClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    start = threading.Thread.start
-
-    def interrupted(thread: threading.Thread) -> None:
-        if thread.name.startswith(name):
-            raise KeyboardInterrupt
-        start(thread)
-
     backend = make(nodes[0].endpoint)
     with monkeypatch.context() as patch:
-        patch.setattr(threading.Thread, "start", interrupted)
+        patch.setattr(threading.Thread, "start", mock.Mock(side_effect=KeyboardInterrupt))
         with pytest.raises(KeyboardInterrupt):
-            backend.write(TABLE, pa.record_batch({"k": [1]}, schema=SCHEMA))
+            backend.find("t")
     backend.close()
 
 
@@ -360,27 +352,6 @@ def test_what_one_node_refuses_others_may_take(nodes: list[Node], make: Callable
     gone.shutdown()
     make(*(node.endpoint for node in nodes))._locate(time.monotonic() + DEADLINE_S, False)
     assert electing.asked > 1
-
-
-def test_no_stream_begins_while_it_closes(
-    nodes: list[Node], make: Callable[..., ClusterClient], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    backend = make(nodes[0].endpoint)
-    backend._stream(TABLE, "upsert", SCHEMA)
-    refusals = []
-
-    def close(
-        stream: WriteStream, timeout_s: float, close: Callable[[WriteStream, float], None] = WriteStream.close
-    ) -> None:
-        with pytest.raises(UsageError, match="closed") as refused:
-            backend.delete(TABLE, pa.record_batch({"k": [1]}, schema=SCHEMA))
-        refusals.append(refused)
-        close(stream, timeout_s)
-
-    monkeypatch.setattr(WriteStream, "close", close)
-    backend.close()
-    assert refusals
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("marble-put-")]
 
 
 def test_after_close_it_says_so(nodes: list[Node], make: Callable[..., ClusterClient]) -> None:

@@ -127,7 +127,7 @@ def test_a_worker_that_asks_no_other_node_cuts_its_writes(tmp_path: Path) -> Non
     with marble.serve(config, tmp_path) as db:
         db.create_table("t", ROWS.schema, ["k"])
     with marble.serve(config, tmp_path) as db:
-        eventually(db._backend._leader, "the lead")
+        eventually(lambda: db._router.host.leader(0), "the lead")
         table = db.table("t")
         table.write(ROWS)
         assert table.count_rows() == COUNT

@@ -12,8 +12,8 @@ from server.cluster import WAIT_S, Cluster
 
 import marble
 from marble.database import sql
-from marble.database.partitions import Partitions
 from marble.errors import ConditionError, UsageError
+from marble.router.partition_reads import PartitionReads
 
 ROWS = pa.table({"id": range(20), "a": pa.array([1] * 20, pa.int32()), "b": pa.array([2] * 20, pa.int32())})
 
@@ -46,15 +46,15 @@ def test_a_filter_on_a_column_that_was_widened(db: marble.Database) -> None:
 def test_a_name_means_one_column_in_all_partitions(
     db: marble.Database, monkeypatch: pytest.MonkeyPatch, wanted: pc.Expression | None
 ) -> None:
-    table, begin = filled(db, partitions=2), Partitions._begin_at
+    table, begin = filled(db, partitions=2), PartitionReads._begin_at
 
     def one_before(*given: Any) -> list[Any]:
-        monkeypatch.setattr(Partitions, "_begin_at", begin)
+        monkeypatch.setattr(PartitionReads, "_begin_at", begin)
         first, _ = begin(*given)
         db.table("t").alter(rename={"a": "b", "b": "a"})
         return [first, begin(*given)[1]]
 
-    monkeypatch.setattr(Partitions, "_begin_at", one_before)
+    monkeypatch.setattr(PartitionReads, "_begin_at", one_before)
     assert table.scan(["a"], wanted).to_table()["a"].to_pylist() == [2] * len(ROWS)
 
 

@@ -8,7 +8,7 @@ import pytest
 from server.cluster import SCHEMA, Cluster, eventually, rows
 
 import marble
-from marble.transport.stream import limits
+from marble.client import watchdog
 
 WAIT_S = 30.0
 WRITERS = 6
@@ -16,7 +16,7 @@ WRITERS = 6
 
 @pytest.mark.long
 def test_writers_hear_at_once_that_their_leader_leads_no_more(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "SILENCE_MAX_S", 600.0)  # Nobody finds out by himself.
+    monkeypatch.setattr(watchdog, "SILENCE_MAX_S", 600.0)  # Nobody finds out by himself.
     url = "grpc://" + ",".join(shared.config.endpoints.values())
     written, stop, failed = [0] * WRITERS, threading.Event(), list[BaseException]()
     with marble.connect(url) as db:

@@ -21,7 +21,7 @@ def keep_lock():
 
 libc = ctypes.PyDLL(None)
 with marble.serve(marble.RaftClusterConfig("c", [sys.argv[1]]), sys.argv[2]) as db:
-    node = db._backend._near.backend.node
+    node = db._router.host.catalog.node
     with node.attentive():
         while input():
             print(node.machines[0].applied_index, flush=True)

@@ -25,7 +25,7 @@ from marble.model.changes import OPERATION, ChangesRequest
 from marble.model.partitioning import Division
 from marble.model.table_options import TableOptions
 from marble.node import engine
-from marble.runtime.settling import is_calling_back
+from marble.router.tasks import is_calling_back
 
 SCHEMA = pa.schema([("id", pa.int64()), ("left", pa.string()), ("right", pa.string())])
 LAG_S = 1.0
@@ -189,7 +189,7 @@ def test_a_local_read_is_of_the_table_that_is_meant_and_not_of_a_former_one_with
     node = shared.follower()
     old.write(ROW)
     with marble.connect(f"grpc://{shared.config.endpoints[node]}") as near, lagging(shared, node):
-        table = marble.Table(near._backend, make_anew(db, old).info)
+        table = marble.Table(near._router, make_anew(db, old).info)
         if read == "get":
             assert table.get(1, consistency="local") is None
         else:
@@ -264,7 +264,7 @@ def test_a_checkpoint_has_the_partitions_of_a_table_that_comes_about_while_it_is
 
     def write_late(*arguments: Any) -> Any:
         if not copies:
-            leader.create_partitioned("pairs", SCHEMA, ["id"], TableOptions(), division)
+            leader.create_table("pairs", SCHEMA, ["id"], TableOptions(), division)
             server.backend.confirm()
         copies.append(arguments)
         return write(*arguments)

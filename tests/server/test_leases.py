@@ -59,7 +59,7 @@ def test_one_holder_at_a_time_with_growing_tokens(db: Database) -> None:
 
 INTERRUPTED = """
 import sys, marble, marble.client.client
-marble.client.client.LEASE_WAIT_S = 30
+marble.client.remote_group.LEASE_WAIT_S = 30
 with marble.connect(sys.argv[1]) as db:
     if sys.argv[2] == "by an action":
         db._router.cluster._call_streams.close()
@@ -89,7 +89,7 @@ def test_ctrl_c_ends_the_wait_for_a_node(shared: Cluster, name: str) -> None:
 
 def test_who_waits_asks_once_and_is_woken(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[LeaseAction] = []
-    backend = db._backend
+    backend = db._router.catalog
     plain = type(backend).lease
 
     def lease(self: object, request: LeaseRequest, timeout_s: float | None) -> int:
@@ -117,7 +117,7 @@ def test_who_waits_asks_once_and_is_woken(db: Database, monkeypatch: pytest.Monk
 
 @pytest.mark.slow(sample=1)
 def test_of_many_who_wait_one_asks_at_a_time(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    answers, plain, waiters = [], type(db._backend).lease, 30
+    answers, plain, waiters = [], type(db._router.catalog).lease, 30
 
     def lease(*arguments: Any) -> int:
         answers.append(answer := plain(*arguments))
@@ -127,7 +127,7 @@ def test_of_many_who_wait_one_asks_at_a_time(db: Database, monkeypatch: pytest.M
         with db.lease("wanted", ttl_s=600):
             pass
 
-    monkeypatch.setattr(type(db._backend), "lease", lease)
+    monkeypatch.setattr(type(db._router.catalog), "lease", lease)
     monkeypatch.setattr(lease_lines, "HEAD_START_S", WAIT_S)
     with ThreadPoolExecutor(waiters) as pool, db.lease("wanted", ttl_s=600):
         waits = [pool.submit(wait) for _ in range(waiters)]
@@ -150,7 +150,7 @@ def test_those_who_wait_get_it_in_their_order(db: Database, monkeypatch: pytest.
             order.append(number)
 
     monkeypatch.setattr(lease_lines, "HEAD_START_S", WAIT_S)
-    monkeypatch.setattr("marble.client.client.LEASE_WAIT_S", WAIT_S)
+    monkeypatch.setattr("marble.client.remote_group.LEASE_WAIT_S", WAIT_S)
     with ThreadPoolExecutor(8) as pool, db.lease("in order", ttl_s=600):
         for number in range(8):
             pool.submit(wait, number)
@@ -177,7 +177,7 @@ def test_who_only_waits_finds_the_leader_and_hears_of_close(shared: Cluster) -> 
     url = f"grpc://{shared.config.endpoints[shared.follower()]}"
     with marble.connect(url) as holder, holder.lease("sought", ttl_s=600), ThreadPoolExecutor(1) as pool:
         with marble.connect(url) as db:
-            wait = pool.submit(lambda: any(db._backend.await_lease("sought", 600, 600) for _ in range(100)))
+            wait = pool.submit(lambda: any(db._router.catalog.await_lease("sought", 600, 600) for _ in range(100)))
             lines = shared.servers[shared.leader()]._machine.lease_lines
             eventually(lambda: "sought" in lines._lines, "a place in the leader's line")
         assert "closed" in str(wait.exception(WAIT_S))
@@ -206,7 +206,7 @@ def test_who_waits_outlasts_a_leader_and_hears_of_the_clusters_end(
 @pytest.mark.slow(sample=1)
 def test_who_waits_counts_the_time_of_the_holder_of_now(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     """Not that of the one before, although nothing moves the log's time on, and each call ends before the lease does."""
-    plain = type(db._backend).await_lease
+    plain = type(db._router.catalog).await_lease
 
     def await_lease(backend: Any, name: str, free_s: float, timeout_s: float, waited_s: float) -> bool:
         if first.is_held:
@@ -214,7 +214,7 @@ def test_who_waits_counts_the_time_of_the_holder_of_now(db: Database, monkeypatc
             silence(db.lease(name, ttl_s=1).__enter__())
         return plain(backend, name, free_s, min(timeout_s, 0.2), waited_s)
 
-    monkeypatch.setattr(type(db._backend), "await_lease", await_lease)
+    monkeypatch.setattr(type(db._router.catalog), "await_lease", await_lease)
     with db.lease("handed on", ttl_s=600) as first, db.lease("handed on", timeout_s=WAIT_S) as third:
         assert third.token > first.token
 
@@ -254,7 +254,7 @@ def test_it_is_renewed_by_itself_and_tells_when_it_is_lost(db: Database) -> None
             pass
         # As if another had taken it after a pause.
         request = lease._request
-        db._backend.lease(LeaseRequest(LeaseAction.RELEASE, "kept", request.holder), None)
+        db._router.catalog.lease(LeaseRequest(LeaseAction.RELEASE, "kept", request.holder), None)
         assert lost.wait(WAIT_S)
         assert lease.lost.is_set()
         assert not lease.is_held

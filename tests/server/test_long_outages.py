@@ -14,7 +14,6 @@ from server.cluster import SCHEMA, WAIT_S, eventually, free_endpoints, rows
 from server.test_serving import leads
 
 import marble
-from marble.database import window
 from marble.node import options, partition_groups
 
 SHORT_S = 1.0
@@ -22,7 +21,7 @@ SHORT_S = 1.0
 
 @pytest.mark.slow
 def test_writes_outlast_the_loss_of_a_majority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(window, "ANSWER_TIMEOUT_S", SHORT_S)
+    monkeypatch.setattr("marble.router.router.EMBEDDED_TIMEOUT_S", SHORT_S)
     monkeypatch.setattr(options, "NodeOptions", partial(options.NodeOptions, propose_timeout_s=SHORT_S))
     for module in options, partition_groups:
         monkeypatch.setattr(module, "DECIDE_TIMEOUT_S", SHORT_S)

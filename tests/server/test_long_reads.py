@@ -18,7 +18,7 @@ from server.cluster import PATIENT, WAIT_S, Cluster, eventually, refused
 from server.test_sql import url_of
 
 import marble
-from marble.client.client import ClusterClient
+from marble.client.remote_reads import RemoteReads
 from marble.client.small_reads import SmallReads
 from marble.client.watchdog import StreamWatchdog
 from marble.commands.cli import main
@@ -85,7 +85,7 @@ def break_scans(monkeypatch: pytest.MonkeyPatch, times: int, before: Callable[[]
 
 
 def write_after_holds(monkeypatch: pytest.MonkeyPatch, table: marble.Table, times: int) -> None:
-    hold, values = ClusterClient.hold, iter(range(1, times + 1))
+    hold, values = RemoteReads.hold, iter(range(1, times + 1))
 
     def held_and_written(*given: Any) -> object:
         found = hold(*given)
@@ -95,7 +95,7 @@ def write_after_holds(monkeypatch: pytest.MonkeyPatch, table: marble.Table, time
                 given[0]._action(each, "tables", b"", WAIT_S)
         return found
 
-    monkeypatch.setattr(ClusterClient, "hold", held_and_written)
+    monkeypatch.setattr(RemoteReads, "hold", held_and_written)
 
 
 @pytest.mark.parametrize("name", ["t", "parts"])
@@ -138,7 +138,7 @@ def test_a_query_that_fails_leaves_nothing_held(cluster: Cluster, db: marble.Dat
 def test_the_holder_is_asked_whoever_leads_and_lets_go_by_itself(
     cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    table, client = db.table("t"), db._backend
+    table, client = db.table("t"), db._router.cluster
     write_after_holds(monkeypatch, table, 1)
     read = client.hold([table.info], contextlib.ExitStack())
     for endpoint in cluster.config.endpoints.values():
@@ -185,8 +185,8 @@ def test_so_do_counts_and_tasks(cluster: Cluster, db: marble.Database, monkeypat
 def test_so_does_an_export(
     cluster: Cluster, db: marble.Database, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, at: list[str]
 ) -> None:
-    scan, moments, file = ClusterClient.scan, [], tmp_path / "rows.parquet"
-    monkeypatch.setattr(ClusterClient, "scan", lambda *given: moments.append(given[2].moment) or scan(*given))
+    scan, moments, file = RemoteReads.scan, [], tmp_path / "rows.parquet"
+    monkeypatch.setattr(RemoteReads, "scan", lambda *given: moments.append(given[2].moment) or scan(*given))
     break_scans(monkeypatch, 1, lambda: db.table("parts").write(all_at(1)))
     assert main(["export", url_of(cluster), "parts", str(file), *at]) == 0
     assert pq.read_table(file).to_pydict() == all_at(1).to_pydict()

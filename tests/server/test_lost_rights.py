@@ -8,7 +8,6 @@ import datetime
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,11 +18,12 @@ from server.cluster import eventually, free_endpoints
 from transport.pki import Files
 
 import marble
+from marble._core.router import Pending
 from marble.client import call_streams
 from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig
 from marble.database import Table
-from marble.database.outcomes import PartialOutcomes
 from marble.errors import ForbiddenError, OutcomeUnknownError, UnauthenticatedError
+from marble.router.partial_outcomes import combined
 from marble.runtime.metrics import Metrics
 from marble.transport.security.reloading import WatchedSecurity
 
@@ -85,7 +85,7 @@ def test_writes_and_changes_end_with_the_rights(
     with marble.connect(node.url, token=ADMIN) as ops, marble.connect(node.url, token=LEAVER) as leaver:
         mine: Table = ops.create_table("t", SCHEMA, key=["id"], partitions=partitions)
         its = leaver.table("t")
-        for each in range(50):  # The first go by Python, the others do not.
+        for each in range(50):
             mine.write(rows(each))
             its.write(rows(100 + each))
         since = dict.fromkeys(range(partitions), 0) if partitions else 0
@@ -154,10 +154,7 @@ def test_who_follows_changes_goes_on_with_his_next_token(node: Node, tmp_path: P
 
 @pytest.mark.parametrize("renewed", [True, False])
 @pytest.mark.parametrize("verb", ["write", "delete"])
-def test_a_table_s_own_stream_goes_on_with_the_next_token(
-    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: str, renewed: bool
-) -> None:
-    monkeypatch.setattr(call_streams.CallStreams, "_begun", lambda *_: None)
+def test_a_writer_goes_on_with_the_next_token(node: Node, tmp_path: Path, verb: str, renewed: bool) -> None:
     file = tmp_path / "token"
     file.write_text(LEAVER)
     with marble.connect(node.url, token=ADMIN) as ops, marble.connect(node.url, token_file=file, timeout_s=600) as db:
@@ -207,14 +204,13 @@ def test_finding_a_table_with_its_indexes_needs_no_right_to_make_them(node: Node
 
 @pytest.mark.parametrize("refusal", [UnauthenticatedError, ForbiddenError])
 def test_a_refusal_by_one_partition_does_not_say_that_nothing_was_written(refusal: type[Exception]) -> None:
-    answers: list[Future[int]] = [Future(), Future()]
-    outcome = PartialOutcomes("t", len(answers))
-    for number, answer in enumerate(answers):
-        outcome.wait_for(number, answer)
-    answers[0].set_result(7)
-    answers[1].set_exception(refusal("not you"))
+    parts = [Pending(), Pending()]
+    parts[0].finish(7)
+    parts[1].finish(None, refusal("not you"))
+    with marble.open(":memory:") as db:
+        table = db.create_table("t", SCHEMA, ["id"], partitions=2).info
     with pytest.raises(OutcomeUnknownError, match=r"1 of 2 partitions have done their part.*not you"):
-        outcome.result(0)
+        combined(table, [0, 1], parts)
 
 
 @pytest.mark.parametrize("half", ["", STAYS, STAYS + LEAVES], ids=["nothing", "a token less", "more rights"])

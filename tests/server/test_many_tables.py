@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from math import nan
 from pathlib import Path
@@ -12,14 +10,13 @@ from unittest import mock
 
 import pyarrow as pa
 import pytest
-from server.cluster import PATIENT, WAIT_S, Cluster, eventually
+from server.cluster import PATIENT, WAIT_S, Cluster
 
 import marble
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.snapshot import GATHERED_FROM
 from marble.model.schema import COLUMNS_MAX, nearest
-from marble.transport.stream.writes import WriteStream
 
 SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string())])
 NAMES = [f"t{number}" for number in range(3 * GATHERED_FROM)]
@@ -46,39 +43,18 @@ def test_one_client_writes_into_all_of_them_without_a_thread_for_each(tmp_path: 
         cluster.stop()
 
 
-def test_their_writes_share_the_stream_to_the_next_leader(make_cluster: Callable[..., Cluster]) -> None:
-    cluster = make_cluster(3, **PATIENT)
-    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as db:
-        tables = [db.create_table(name, SCHEMA, ["id"]) for name in NAMES[:20]]
-        for table in tables:
-            table.write({"id": 1, "name": "before"})
-        former = cluster.leader()
-        cluster.servers[former].transfer_leadership(former % 3 + 1)
-        tables[0].write({"id": 1, "name": "after"})
-        db._router.cluster._locate(time.monotonic() + WAIT_S, True)
-        with mock.patch.object(WriteStream, "_go_alone", autospec=True, side_effect=WriteStream._go_alone) as alone:
-            for table in tables:
-                table.write({"id": 1, "name": "after"})
-        assert alone.call_count < len(tables) // 2
-        assert {table.get(1)["name"] for table in tables} == {"after"}
-
-
 @pytest.mark.parametrize(
     ("wrong", "said"), [({"at": nan, "vector": [1]}, "is NaN"), ({"at": 2.0, "vector": [None]}, "must not be null")]
 )
-def test_floats_in_the_key_and_items_that_are_required_cost_no_thread(
+def test_floats_in_the_key_and_items_that_are_required_are_checked(
     shared: Cluster, table: str, wrong: dict[str, object], said: str
 ) -> None:
     schema = pa.schema([("at", pa.float64()), ("vector", pa.list_(pa.field("item", pa.int8(), nullable=False)))])
     row = {"at": 0.5, "vector": [1, 2]}
 
-    def threads() -> list[str]:
-        return [each.name for each in threading.enumerate() if points.name in each.name]
-
     with marble.connect("grpc://" + ",".join(shared.config.endpoints.values())) as db:
         points = db.create_table(f"{table}_points", schema, ["at"])
         points.write(row)
-        eventually(lambda: points.write(row) and not threads(), "an end of its thread")
         for rows in (wrong, pa.RecordBatch.from_pylist([row, wrong], schema)):
             with pytest.raises(UsageError, match=said):
                 points.write(rows)

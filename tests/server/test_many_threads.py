@@ -18,7 +18,6 @@ from server.test_calls import connect
 from server.test_small_reads import by_call
 
 from marble import Database, Table
-from marble._core.client import forget_choices
 from marble.client.small_reads import ELSEWHERE_MAX
 
 THREADS = 200
@@ -51,7 +50,6 @@ def test_one_of_them_looks_for_the_leader(shared: Cluster, table: str, monkeypat
         monkeypatch.setattr(reads, "_locate", locate)
         monkeypatch.setattr(reads, "_brief_s", WAIT_S)
         reads._tracker.leader = None
-        forget_choices()
         with ThreadPoolExecutor(THREADS) as threads:
             assert list(threads.map(get, range(THREADS))) == [row] * THREADS
         assert len(searches) == 1
@@ -63,7 +61,7 @@ def test_few_of_them_ask_by_flight_while_nobody_leads(
     shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, read: Callable[[Database, Table], object]
 ) -> None:
     with connect(shared) as db:
-        found, backend = db.table(table), db._backend
+        found, backend = db.table(table), db._router.cluster
         found.write(rows(0, 1))
         expected = by_call(lambda: read(db, found))
         reads, elected, refused, by_flight = backend._small_reads, threading.Event(), set(), []
@@ -80,7 +78,6 @@ def test_few_of_them_ask_by_flight_while_nobody_leads(
 
         monkeypatch.setattr(reads, "_to_leader", refuse)
         monkeypatch.setattr(backend, "_call", call_slowly)
-        forget_choices()
         with ThreadPoolExecutor(THREADS) as threads:
             answers = [threads.submit(read, db, found) for _ in range(THREADS)]
             eventually(lambda: len(refused) == THREADS and len(by_flight) >= ELSEWHERE_MAX, "all callers")
@@ -102,7 +99,6 @@ def test_who_waits_for_a_leader_holds_up_no_local_read_and_others_for_half_of_th
         monkeypatch.setattr(reads, "_elsewhere", taken)
         monkeypatch.setattr(reads, "_to_leader", lambda seek_s: None)
         monkeypatch.setattr(reads, "_to_replica", lambda seek_s: None)
-        forget_choices()
         assert found.scan(consistency="local").to_table().to_pylist() == [found.get(0, consistency="local")]
         assert not waits
         assert found.get(0) is not None

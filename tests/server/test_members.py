@@ -18,9 +18,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, Writer, eventually, free_end
 import marble
 from marble.client import watchdog
 from marble.client.admin import ClusterAdmin
-from marble.client.client import ClientOptions, ClusterClient
 from marble.commands.cli import main
-from marble.database import Database
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.node.local import open as marble_open
 from marble.server import actions as actions_module
@@ -40,8 +38,7 @@ class Load(Writer):
     """A client of its own that writes all the time."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self._backend = ClusterClient(tuple(cluster.config.endpoints.values()), ClientOptions(WAIT_S))
-        self._database = Database(self._backend)
+        self._database = marble.connect(cluster.url, timeout_s=WAIT_S)
         super().__init__(self._database.table("t"))
 
     def __exit__(self, *error: object) -> None:
@@ -50,7 +47,7 @@ class Load(Writer):
 
     def knows(self, endpoints: Collection[str]) -> bool:
         """Whether the client has learnt of all these nodes."""
-        return set(endpoints) <= set(self._router.cluster._tracker.learnt)
+        return set(endpoints) <= set(self._database._router.cluster._tracker.learnt)
 
 
 def settled(cluster: Cluster, voters: Sequence[int], learners: tuple[int, ...] = ()) -> None:
@@ -572,8 +569,7 @@ def test_a_lost_answer_to_an_action_is_fetched(shared: Cluster, monkeypatch: pyt
         return answer
 
     monkeypatch.setattr(actions_module.Actions, "do", lose_first)
-    backend = ClusterClient(tuple(shared.config.endpoints.values()), ClientOptions(WAIT_S))
-    with Database(backend) as database:
+    with marble.connect(shared.url, timeout_s=WAIT_S) as database:
         database.create_table(name, SCHEMA, ["id"])
         # Dropping what an earlier attempt has dropped would be an error: this is the answer to that attempt.
         assert 0 < database.drop_table(name) < shared.last_index()
@@ -581,13 +577,12 @@ def test_a_lost_answer_to_an_action_is_fetched(shared: Cluster, monkeypatch: pyt
 
 
 def test_an_action_whose_session_ended_has_another(shared: Cluster) -> None:
-    backend = ClusterClient(tuple(shared.config.endpoints.values()), ClientOptions(WAIT_S))
-    with Database(backend) as database:
+    with marble.connect(shared.url, timeout_s=WAIT_S) as database:
         database.create_table("ended", SCHEMA, ["id"])
-        ended = backend._leader_client.session
+        ended = database._router.cluster._leader_client.session
         shared.act(1, "close_session", {"session": ended})
         database.drop_table("ended")
-        assert backend._leader_client.session not in (0, ended)
+        assert database._router.cluster._leader_client.session not in (0, ended)
 
 
 def test_snapshot_says_which_nodes_did_and_which_did_not(

@@ -6,7 +6,7 @@ import itertools
 import random
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow as pa
@@ -14,8 +14,8 @@ import pytest
 from server.cluster import WAIT_S, Cluster, eventually, free_endpoints
 
 import marble
+from marble._core.router import Sequencer
 from marble.errors import OutcomeUnknownError, UsageError
-from marble.server.ordered_writes import OrderedWrites
 
 SCHEMA = pa.schema([pa.field("id", pa.int64(), nullable=False), ("v", pa.float64())])
 THREADS = 24
@@ -118,74 +118,34 @@ def test_each_sum_counts_once_while_the_lead_comes_and_goes(make_cluster: Callab
 
 def test_all_writers_get_their_reply_after_the_disk_has_hung(tmp_path: Path) -> None:
     with marble.open(tmp_path) as db, ThreadPoolExecutor(THREADS) as threads:
-        table, log = db.create_table("t", SCHEMA, ["id"]), db._router.host.catalog.replica.driver.raft.log
-        last = log.last_index
+        table = db.create_table("t", SCHEMA, ["id"])
+        last = db.status()["last_index"]
         with db._router.host.catalog.node._log.appender:
             written = [threads.submit(table.write, rows([key], key)) for key in range(THREADS)]
-            eventually(lambda: log.last_index == last + THREADS, "their entries")
-        assert sorted(each.result(WAIT_S) for each in written) == [*range(last + 1, last + THREADS + 1)]
+            eventually(lambda: sum(each.count for each in [*db._router._sequencers]) == THREADS, "all writers")
+        assert min(each.result(WAIT_S) for each in written) == last + 1
         assert content(table) == {key: key for key in range(THREADS)}
 
 
 def test_nobody_waits_beyond_his_time_behind_one_who_hangs_at_the_disk(tmp_path: Path) -> None:
     with marble.open(tmp_path) as db, ThreadPoolExecutor(THREADS) as threads:
         table = db.create_table("t", SCHEMA, ["id"])
-        eventually(lambda: table._writer.write(rows([0], 0), WAIT_S), "the short way")
+        table.write(rows([0], 0))
         with db._router.host.catalog.node._log.appender:
-            written = [threads.submit(table._writer.write, rows([key], key), 0.01) for key in range(THREADS)]
+            written = [threads.submit(Sequencer(0.01).run, table._write_of(rows([key], key))) for key in range(THREADS)]
             eventually(lambda: sum(each.done() for each in written) >= THREADS - 1, "writers who give up")
-            assert {type(each.exception()) for each in written if each.done()} == {OutcomeUnknownError}
+            errors = {type(each.exception()) for each in written if each.done()}
+            assert errors <= {OutcomeUnknownError, marble.UnavailableError}
 
 
-@pytest.mark.parametrize("role", ["leader", "follower"])
-@pytest.mark.parametrize("change", ["write", "delete"])
-def test_one_who_waits_on_the_long_way_keeps_nobody_from_the_short_one(
-    shared: Cluster, monkeypatch: pytest.MonkeyPatch, role: str, change: str
-) -> None:
-    db = shared.servers[getattr(shared, role)()].database
-    table, other = (db.create_table(next(NAMES), SCHEMA, ["id"]) for _ in range(2))
-    eventually(lambda: other._writer.write(rows([1], 1), WAIT_S), "the short way")
-    table._writer, answer, sent = None, Future[int](), threading.Event()
-    monkeypatch.setattr(OrderedWrites, "write", lambda *_: sent.set() or answer)
-    with ThreadPoolExecutor(1) as threads:
-        waiting = threads.submit(getattr(table, change), rows([1], 1) if change == "write" else 1)
-        try:
-            assert sent.wait(WAIT_S)
-            eventually(lambda: other._writer.write(rows([1], 2), WAIT_S), "the short way meanwhile", 5)
-        finally:
-            answer.set_result(7)
-        assert waiting.result(WAIT_S) == 7
-
-
-@pytest.mark.parametrize("change", ["write", "delete"])
-def test_what_its_caller_has_given_up_on_is_not_overtaken(
-    shared: Cluster, monkeypatch: pytest.MonkeyPatch, change: str
-) -> None:
-    table = shared.servers[shared.leader()].database.create_table(next(NAMES), SCHEMA, ["id"])
-    eventually(lambda: table._writer.write(rows([1], 1), WAIT_S), "the short way")
-    writer, table._writer, table._answer_s, answer = table._writer, None, 0.01, Future[int]()
-    monkeypatch.setattr(OrderedWrites, "write", lambda *_: answer)
-    try:
-        with pytest.raises(OutcomeUnknownError):
-            getattr(table, change)(rows([1], 2) if change == "write" else 1)
-        assert writer.write(rows([1], 3), WAIT_S) == 0
-    finally:
-        answer.set_result(7)
-    eventually(lambda: writer.write(rows([1], 3), WAIT_S), "the short way again")
-
-
-def test_a_worker_that_closes_waits_for_the_write_of_another_thread(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    class EndsWhenSettled(Future[int]):
-        def exception(self, timeout: float | None = None) -> None:
-            self.set_result(7)
-
+def test_a_worker_that_closes_waits_for_the_write_of_another_thread(tmp_path: Path) -> None:
     config = marble.RaftClusterConfig("closing", free_endpoints(1))
-    with ThreadPoolExecutor(1) as threads, marble.serve(config, tmp_path, timeout_s=10) as db:
-        table, backend = db.create_table("t", SCHEMA, ["id"]), db._backend
-        table._writer = None
-        monkeypatch.setattr(OrderedWrites, "write", lambda *_: EndsWhenSettled())
-        waiting = threads.submit(table.write, rows([1], 1))
-        eventually(lambda: not backend._attended.is_empty and backend.is_settled, "a caller who waits")
-    assert waiting.result(0) == 7
+    with ThreadPoolExecutor(2) as threads, marble.serve(config, tmp_path, timeout_s=WAIT_S) as db:
+        table, router = db.create_table("t", SCHEMA, ["id"]), db._router
+        with router.host.catalog.node._log.appender:
+            waiting = threads.submit(table.write, rows([1], 1))
+            eventually(lambda: any(each.count for each in [*router._sequencers]), "a caller who waits")
+            closing = threads.submit(db.close)
+            eventually(lambda: router._refusal is not None, "the start of closing")
+        assert waiting.result(WAIT_S) > 0
+        closing.result(WAIT_S)

@@ -17,6 +17,7 @@ from marble.backup.operations import restore
 from marble.database import Database
 from marble.errors import MarbleError, UsageError
 from marble.transport.wire.acks import decode_ack
+from marble.types import EntryKind
 
 WRITES = 200
 
@@ -48,12 +49,11 @@ def test_what_was_answered_is_seen_at_the_leader_at_once(shared: Cluster, db: Da
 
 def test_a_wrong_batch_between_right_ones_is_refused_alone(shared: Cluster, db: Database, table: str) -> None:
     far = db.table(table)
-    stream = far._backend._stream(far.info, "upsert", SCHEMA)
     for key in range(20):
         far.write(rows(key))
     null = pa.RecordBatch.from_arrays([pa.array([None], pa.int64()), pa.array(["x"])], schema=SCHEMA)
     with pytest.raises(UsageError, match="is in the key and is null"):
-        stream.write(null, 30.0)
+        db._router.run(far._route.change_rows(EntryKind.WRITE, null))
     for key in range(20, 40):
         far.write(rows(key))
     assert far.count_rows() == 40

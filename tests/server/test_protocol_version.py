@@ -77,7 +77,7 @@ def test_a_client_is_refused(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, 
             db.tables,
             lambda: db.table("t"),
             lambda: db.create_table("other", SCHEMA, ["id"]),
-            lambda: db._backend.write(info, rows(3, 4)).result(WAIT_S),
+            lambda: marble.Table(db._router, info).write(rows(3, 4)),
         ):
             with pytest.raises(UsageError, match=refusal):
                 call()

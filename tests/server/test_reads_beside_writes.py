@@ -27,7 +27,7 @@ Place = tuple[Database, LocalReplica]
 def place(request: pytest.FixtureRequest, make_cluster: Callable[..., Cluster], tmp_path: Path) -> Iterator[Place]:
     if request.param == "alone":
         with marble.open(tmp_path) as db:
-            yield db, db._backend
+            yield db, db._router.host.catalog
         return
     cluster = make_cluster(**PATIENT)
     server = cluster.servers[cluster.leader()]

@@ -7,7 +7,6 @@ import contextlib
 import dataclasses
 import random
 import socket
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -20,11 +19,8 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, encode_schema, eventually, o
 
 import marble
 from marble.client.call_streams import CallStreams
-from marble.client.client import ClusterClient
 from marble.errors import UsageError
 from marble.server import service as service_module
-from marble.transport.stream import limits
-from marble.transport.stream.writes import WriteStream
 from marble.transport.wire import calls
 from marble.transport.wire import tables as wire
 from marble.transport.wire.acks import decode_ack
@@ -184,7 +180,7 @@ def test_more_streams_than_the_node_holds_are_refused(shared: Cluster, table: st
 def test_a_write_that_finds_no_stream_is_known_not_to_be_written(
     shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(CallStreams, "at", lambda *_: None)  # So the table needs a stream of its own.
+    monkeypatch.setattr(CallStreams, "at", lambda *_: None)  # So reads open no request stream.
     with marble.connect(f"grpc://{shared.config.endpoints[shared.leader()]}", timeout_s=2) as db:
         written = db.table(table)
         with all_streams_taken(shared, shared.leader()), pytest.raises(marble.LimitError) as caught:
@@ -192,39 +188,6 @@ def test_a_write_that_finds_no_stream_is_known_not_to_be_written(
         assert caught.value.limit == "streams"
         written.write_async(rows(1, 2)).result(WAIT_S)
     assert shared.get(1, table.encode()).column("id").to_pylist() == [1]
-
-
-@pytest.mark.slow(sample=1)
-@pytest.mark.parametrize(("pause_s", "opens_slowly"), [(1.6, False), (3, False), (3, True)])
-def test_an_attempt_without_time_to_hear_who_leads_hides_no_limit(
-    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch, pause_s: float, opens_slowly: bool
-) -> None:
-    """If the stream takes long to open, the refusal is there before anything is written."""
-    locate, open_stream = ClusterClient._locate, WriteStream._open
-
-    def open_slowly(self: WriteStream, client: flight.FlightClient, *rest: Any) -> object:
-        def exchange(*asked: Any) -> object:
-            ends = client.do_exchange(*asked)
-            with pytest.raises(flight.FlightUnavailableError):
-                ends[1].read_chunk()
-            return ends
-
-        return open_stream(self, mock.Mock(wraps=client, do_exchange=exchange), *rest)
-
-    def locate_slowly(self: ClusterClient, deadline: float, failed: bool) -> flight.FlightClient:
-        if deadline < time.monotonic() + 0.45:
-            raise marble.UnavailableError("none answers")
-        return locate(self, deadline, failed)
-
-    monkeypatch.setattr(ClusterClient, "_locate", locate_slowly)
-    if opens_slowly:
-        monkeypatch.setattr(WriteStream, "_open", open_slowly)
-    monkeypatch.setattr(limits, "longer", lambda _: pause_s)
-    monkeypatch.setattr(CallStreams, "at", lambda *_: None)
-    with marble.connect(f"grpc://{shared.config.endpoints[shared.leader()]}", timeout_s=2) as db:
-        written = db.table(table)
-        with all_streams_taken(shared, shared.leader()), pytest.raises(marble.LimitError, match="streams open"):
-            written.write_async(rows(0, 1)).result(WAIT_S)
 
 
 @pytest.mark.parametrize("call", ["table", "scan", "write", "create"])

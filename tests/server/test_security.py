@@ -161,7 +161,7 @@ def test_changes_are_for_who_may_read_the_table(cluster: Any) -> None:
         more = board.table("more")
         assert len(list(more.changes(0, timeout_s=0))) == 1
     with marble.connect(url, token=WRITER, tls_ca=ca) as etl, pytest.raises(ForbiddenError):
-        Table(etl._backend, more.info).changes(0)
+        Table(etl._router, more.info).changes(0)
 
 
 def test_each_may_what_its_token_says(cluster: Any) -> None:

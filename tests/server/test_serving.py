@@ -28,12 +28,12 @@ TIMES = {"election_timeout_ms": 600, "heartbeat_interval_ms": 100}
 
 def node_of(db: marble.Database) -> int | None:
     """Which node runs in this worker."""
-    node = db._backend._near.backend  # type: ignore[attr-defined]
+    node = db._router.host.catalog
     return None if node is None else int(node.node.options.node_id)
 
 
 def leads(db: marble.Database) -> bool:
-    return db._backend._leader() is not None  # type: ignore[attr-defined]
+    return db._router.host.leader(0) is not None
 
 
 @pytest.fixture
@@ -79,11 +79,10 @@ def test_a_worker_that_only_reads_gets_its_look_ups_without_a_thread_and_again_a
 
     def needs_no_thread() -> bool:
         """As `marble.aio` does it."""
-        backend, info = reader._backend, table.info
         if many:
-            asked = backend.ask_rows(info, keys, "linearizable")  # type: ignore[attr-defined]
+            asked = table._route.ask_rows(keys, "linearizable")
         else:
-            asked = next((rows for _, rows in backend.ask_each(info, [(0,)], "linearizable")), None)  # type: ignore[attr-defined]
+            asked = next((rows for _, rows in table._route.ask_each([(0,)], "linearizable")), None)
         if asked is not None and asked.result(60):
             return True
         assert table.get_many(keys) if many else table.get(0)
@@ -102,7 +101,7 @@ def test_writes_of_a_worker_keep_their_order_while_the_lead_moves(workers: list[
         if number % 200 == 100:
             leader = next(each for each in workers[:3] if leads(each))
             to = next(each for each in (1, 2, 3) if each != node_of(leader))
-            leader._backend._near.backend.node.transfer_leadership(to)  # type: ignore[attr-defined]
+            leader._router.host.catalog.node.transfer_leadership(to)
         if number % 50 == 49:
             assert table.write({"id": 1, "name": f"{number}, waited for"}) >= sent[-1].result()
     indexes = [each.result(60) for each in sent]
@@ -122,7 +121,7 @@ def test_a_deletion_comes_after_the_writes_from_before_it_while_the_lead_moves(w
         table = worker.table("t")
         writes = [table.write_async({"id": key, "name": f"{number}"}) for number in range(30)]
         to = next(each for each in (1, 2, 3) if each != node_of(worker))
-        worker._backend._near.backend.node.transfer_leadership(to)  # type: ignore[attr-defined]
+        worker._router.host.catalog.node.transfer_leadership(to)
         writes += [table.write_async({"id": key, "name": f"{number}"}) for number in range(30)]
         deleted = table.delete(key)
         assert deleted > max(each.result(60) for each in writes)
@@ -138,7 +137,7 @@ def test_a_node_that_the_running_cluster_does_not_know_joins_it(tmp_path: Path) 
         for _ in range(2):  # It is the same node when it comes again.
             with marble.serve(both, tmp_path) as other:
                 assert node_of(other) == 2
-                node = other._backend._near.backend.node  # type: ignore[attr-defined]
+                node = other._router.host.catalog.node
                 eventually(lambda node=node: node.members().voters == (1, 2), "its vote")
                 other.table("t").write({"id": 2, "name": "b"})
                 assert other.table("t").count_rows() == 2
@@ -176,7 +175,7 @@ def test_the_first_node_starts_the_cluster_also_if_others_wait_to_join_it(tmp_pa
         one.create_table("t", SCHEMA, ["id"])
         for worker, node in zip(new, (2, 3), strict=True):
             eventually(lambda worker=worker, node=node: node_of(worker) == node, "the node in its worker")
-            there = worker._backend._near.backend.node  # type: ignore[attr-defined]
+            there = worker._router.host.catalog.node
             eventually(lambda there=there: there.members().voters == (1, 2, 3), "all votes")
 
 
@@ -373,7 +372,6 @@ def test_without_a_majority_a_worker_ends_in_time_whatever_it_writes_into_partit
             other.create_table("t", SCHEMA, ["id"], partitions=24)
             table = db.table("t")
             table.write(rows(0, 200))
-        assert db._backend.partition(table.info, 0).timeout_s == 3  # type: ignore[attr-defined]
         table.write_async(rows(0, 200))
         begun = time.monotonic()
     assert time.monotonic() - begun < 20
@@ -405,15 +403,3 @@ def test_a_worker_whose_token_is_refused_starts_no_cluster_of_its_own(tmp_path: 
             pass
         with second("admin") as joined:
             assert [info.name for info in joined.tables()] == ["t"]
-
-
-def test_a_worker_forgets_its_writes_into_tables_that_others_drop(workers: list[marble.Database]) -> None:
-    writer = workers[0]
-    kept = writer.create_table("kept", SCHEMA, ["id"])
-    kept.write_async(rows(0, 1)).result(60)
-    for number in range(20):
-        writer.create_table(f"t{number}", SCHEMA, ["id"]).write_async(rows(0, 1)).result(60)
-        workers[3].drop_table(f"t{number}")
-    known = {id_ for id_, _ in writer._backend._writes}  # type: ignore[attr-defined]
-    assert kept.info.id in known
-    assert len(known) < 10

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import threading
 from collections.abc import Callable, Iterator
@@ -12,14 +13,10 @@ import pyarrow.flight as flight
 import pytest
 from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, options, refused, rows
 
-from marble.client.call_streams import CallStreams
-from marble.client.client import ClientOptions, ClusterClient
+import marble
 from marble.database import Database
 from marble.errors import SessionExpiredError, UsageError
 from marble.model.schema import TableInfo
-from marble.transport.port import put_receiver
-from marble.transport.stream import limits
-from marble.transport.stream.writes import WriteStream
 from marble.transport.wire import acks
 from marble.transport.wire.acks import Stamp
 
@@ -35,7 +32,7 @@ def database(shared: Cluster) -> Iterator[Database]:
 
 
 def connect(cluster: Cluster) -> Database:
-    return Database(ClusterClient(tuple(cluster.config.endpoints.values()), ClientOptions(WAIT_S)))
+    return marble.connect(cluster.url, timeout_s=WAIT_S)
 
 
 def test_the_id_of_a_session_tells_nothing_of_the_next(shared: Cluster, node: int) -> None:
@@ -62,7 +59,7 @@ def test_an_error_is_an_answer_too(shared: Cluster, node: int, table: str) -> No
     info = TableInfo(10**6, "gone", SCHEMA, ("id",))
     stamp = Stamp(session, 1)
     server = shared.servers[shared.leader()]
-    backend = server.database._backend
+    backend = server.backend
     for _ in range(2):
         with pytest.raises(UsageError):
             backend.write_entry(info, rows(0, 1), stamp=stamp).result(WAIT_S)
@@ -101,16 +98,15 @@ def test_metadata_that_is_no_stamp_is_refused_and_the_stream_goes_on(shared: Clu
     assert "missing required field `sequence`" in answers[0].message
 
 
-def test_a_client_opens_one_session_for_each_stream_and_closes_it(shared: Cluster, table: str) -> None:
+def test_a_client_opens_one_session_and_closes_it(shared: Cluster, table: str) -> None:
     database = connect(shared)
     handle = database.table(table)
     before = shared.last_index()
     for first in range(3):
         handle.write(rows(first, first + 1))
     handle.delete(0)
-    assert shared.last_index() == before + 6  # Two sessions and four writes.
-    stream = next(iter(database._backend._puts.values()))
-    session = stream.session
+    assert shared.last_index() == before + 5  # One session and four writes.
+    session = database._router.catalog.changes.session
     database.close()
     (ack,) = shared.put(1, [table], [rows(0, 1)], stamps=[Stamp(session, 99)])
     assert ack.error_code == "session_expired"
@@ -121,45 +117,29 @@ def test_a_client_whose_session_ended_opens_another_without_a_word(
 ) -> None:
     handle = database.table(table)
     handle.write(rows(0, 1))
-    (stream,) = database._backend._puts.values()
-    ended = stream.session
+    queue = database._router.catalog.changes
+    ended = queue.session
     shared.act(1, "close_session", {"session": ended})
     handle.write(rows(1, 2))
-    assert stream.session not in (0, ended)
+    assert queue.session not in (0, ended)
     assert handle.count_rows() == 2
 
 
-def test_a_lost_answer_is_fetched_and_not_written_again(
-    shared: Cluster, database: Database, table: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    handle, before = database.table(table), shared.last_index()
-    lost = threading.Event()
-    encode = put_receiver.encode_acks
-
-    def lose_one(acks: list[acks.Ack]) -> bytes:
-        if not lost.is_set() and acks[0].error_code is None:
-            lost.set()
-            raise OSError("the connection broke")
-        return encode(acks)
-
-    expire, silent = WriteStream.expire, threading.Event()
-
-    def expire_at_once(stream: WriteStream, now: float) -> float:
-        """To the stream whose answer was lost, the silence seems to have lasted; the next one has all the time that it needs."""
-        if lost.is_set() and not silent.is_set() and stream._pipeline.owed() is not None:
-            silent.set()
-            now += limits.SILENCE_MAX_S
-        return expire(stream, now)
-
-    monkeypatch.setattr(CallStreams, "at", lambda *_: None)  # So the table has a stream of its own.
-    monkeypatch.setattr(put_receiver, "encode_acks", lose_one)
-    monkeypatch.setattr(WriteStream, "expire", expire_at_once)
-    index = handle.write(rows(1, 2))
-    assert lost.is_set()
-    assert (
-        index == before + 2
-    )  # Behind the session's: the answer of the first attempt; the second is an entry that did nothing.
-    assert shared.last_index() == index + 1
+def test_a_lost_answer_is_fetched_and_not_written_again(shared: Cluster, database: Database, table: str) -> None:
+    sums = database.create_table(
+        f"{table}_sums", pa.schema([("id", "int64"), ("n", "int64")]), ["id"], merge={"n": "sum"}
+    )
+    first, leader = sums.write({"id": 1, "n": 1}), shared.servers[shared.leader()]
+    streams, log = database._router.cluster._call_streams, leader.backend.replica.driver.raft.log
+    with contextlib.ExitStack() as disks:
+        for server in shared.servers.values():
+            disks.enter_context(server.backend.node._log.appender)
+        written = sums.write_async({"id": 1, "n": 1})
+        eventually(lambda: log.last_index > first, "the entry")
+        streams.open(leader.endpoint).cancel()
+    assert written.result(WAIT_S) == first + 1
+    assert shared.last_index() > first + 1
+    assert sums.get(1) == {"id": 1, "n": 2}
 
 
 def test_writes_in_flight_live_through_the_loss_of_their_leader(make_cluster: Callable[..., Cluster]) -> None:

@@ -253,14 +253,14 @@ def test_no_count_comes_back_that_a_merge_could_let_overflow(tmp_path: Path, typ
 
         def fill(*counts: int | None) -> None:
             rows = pa.record_batch([[*range(len(counts))], [*counts]], table.schema)
-            restoring.fill(db._backend, table.info.id, payload.encode_rows(rows)).result(WAIT_S)
+            restoring.fill(db._router.host.catalog, table.info.id, payload.encode_rows(rows)).result(WAIT_S)
 
-        restoring.begin(db._backend, table.info.id).result(WAIT_S)
+        restoring.begin(db._router.host.catalog, table.info.id).result(WAIT_S)
         fill(None)
         fill(restoring.COUNT_MAX)
         with pytest.raises(UsageError, match=r"column 'seen': 9,223,372,036,854,775,807 is above"):
             fill(1, 2**63 - 1)
-        restoring.end(db._backend, table.info.id).result(WAIT_S)
+        restoring.end(db._router.host.catalog, table.info.id).result(WAIT_S)
         table.write([{"k": 0}, {"k": 1}])
         assert table.scan().to_table()["seen"].to_pylist() == [restoring.COUNT_MAX + 1, 1]
         with pytest.raises(UsageError, match="merge"):

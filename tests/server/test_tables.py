@@ -14,7 +14,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, encode_schema, eventually, o
 
 import marble
 from marble._core.rows import KeyCodec
-from marble.client.client import ClientOptions, ClusterClient
+from marble.client.client import ClusterClient
 from marble.client.small_reads import SmallReads
 from marble.database import Database
 from marble.errors import UsageError
@@ -32,7 +32,7 @@ STATE = pa.schema([("k", pa.string()), ("n", pa.int64()), ("rows", pa.int64()), 
 @pytest.fixture
 def database(shared: Cluster, node: int) -> Iterator[Database]:
     """A client that knows one node: the leader or a follower."""
-    with Database(ClusterClient([shared.config.endpoints[node]], ClientOptions(WAIT_S))) as made:
+    with marble.connect(f"grpc://{shared.config.endpoints[node]}", timeout_s=WAIT_S) as made:
         yield made
 
 

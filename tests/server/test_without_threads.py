@@ -124,10 +124,11 @@ def test_a_write_whose_stream_breaks_is_sent_again_when_there_is_a_thread(make_c
         table = db.create_table("t", SCHEMA, ["id"])
         leader = cluster.leader()
         followers = sorted(cluster.servers.keys() - {leader})
-        eventually(lambda: table.write(rows(0, 1)) and db._backend._open_puts()[0]._thread is None, "its rest")
+        table.write(rows(0, 1))
         for node in followers:
             cluster.stop_node(node)
-        with lacking("marble-put") as wanted:
+        eventually(lambda: not [each for each in threading.enumerate() if "marble-connect" in each.name], "its rest")
+        with lacking("marble-connect") as wanted:
             written = table.write_async(rows(1, 2))
             cluster.stop_node(leader)
             assert wanted.wait(WAIT_S)

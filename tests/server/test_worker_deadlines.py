@@ -84,7 +84,7 @@ def test_others_answer_a_read_that_the_own_node_does_not(
     workers: list[marble.Database], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     db = workers[1]
-    table, own = db.table("t"), db._backend._near.backend.node  # type: ignore[attr-defined]
+    table, own = db.table("t"), db._router.host.catalog.node  # type: ignore[attr-defined]
     monkeypatch.setattr(own, "confirm_each", lambda *_: {})
     never: Future[int] = Future()
     monkeypatch.setattr(own, "read_index", lambda *_, **__: never)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -70,6 +71,12 @@ def test_some_merges_are_refused() -> None:
 def test_lines_are_refused_in_their_middle() -> None:
     injected = simulate("lines", 1, 5000).injected
     assert {"writes of lines", "lines refused"} <= {*injected}
+
+
+def test_routed_writes_share_entries_and_meet_each_kind_of_failure() -> None:
+    injected = sum((simulate("router", seed, 5000, nodes=3).injected for seed in range(1, 4)), Counter())
+    kinds = "Resend", "UnavailableError", "OutcomeUnknownError", "SessionExpiredError"
+    assert {"routed writes that shared an entry", *(f"routed writes that met {kind}" for kind in kinds)} <= {*injected}
 
 
 def test_sessions_end_while_writes_are_in_flight() -> None:

@@ -20,7 +20,6 @@ from marble.errors import (
     UsageError,
 )
 from marble.transport.port.relayed_writes import RelayedWrites
-from marble.transport.stream import limits as patience
 from marble.transport.wire.acks import Ack, Stamp, decode_stamp, encode_ack
 
 SCHEMA = pa.schema([("k", pa.int64())])
@@ -184,7 +183,7 @@ def test_after_a_fault_of_ours_all_have_an_answer_and_the_next_write_goes(
     assert stream.write(batch(3)).result(DEADLINE_S).index == 3
     stream.close(DEADLINE_S)
     client.close()
-    assert caplog.text.count("a relayed stream of writes failed, and begins anew") == 2
+    assert "could not be opened" in caplog.text
 
 
 def test_a_write_that_meets_the_stop_of_its_node_may_be_sent_again(stream: RelayedWrites) -> None:
@@ -220,32 +219,6 @@ def test_a_write_without_a_stamp_gets_none(server: Server, stream: RelayedWrites
     server.answers.put(Ack(1, 1, 1))
     stream.write(batch(7)).result(DEADLINE_S)
     assert server.stamps.get(timeout=DEADLINE_S) is None
-
-
-def test_more_writes_than_may_be_in_flight_wait_for_the_first_stream_to_open(
-    server: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(patience, "IN_FLIGHT_BATCHES_MAX", 2)
-    located = threading.Event()
-    client = fl.connect(f"grpc://127.0.0.1:{server.port}")
-
-    def locate(deadline: float, failed: bool) -> fl.FlightClient:
-        assert located.wait(DEADLINE_S)
-        return client
-
-    stream = RelayedWrites(("t", "upsert"), SCHEMA, locate, DEADLINE_S)
-    for index in (1, 2, 3):
-        server.answers.put(Ack(index, 1, 1))
-    futures = [stream.write(batch(0)), stream.write(batch(1))]
-    third: queue.Queue[int] = queue.Queue()
-    thread = threading.Thread(target=lambda: third.put(stream.write(batch(2)).result(DEADLINE_S).index))
-    thread.start()
-    located.set()
-    assert [future.result(DEADLINE_S).index for future in futures] == [1, 2]
-    assert third.get(timeout=DEADLINE_S) == 3
-    thread.join(DEADLINE_S)
-    stream.close(DEADLINE_S)
-    client.close()
 
 
 # -- with somebody else's stamps ---------------------------------------------------------------------------------------

@@ -12,10 +12,9 @@ import pyarrow as pa
 import pyarrow.flight as fl
 from server.cluster import WAIT_S, Cluster, eventually
 
+import marble
 from marble._core.net import way_to
-from marble.client.client import ClientOptions, ClusterClient
 from marble.config import TransportConfig
-from marble.database import Database
 from marble.transport.port.connections import sockets
 from marble.transport.security.files import PLAIN
 from marble.transport.wire.errors import STREAM_ERRORS
@@ -53,8 +52,7 @@ def main(directory: Path) -> None:
     ends = [endpoint.rpartition(":") for endpoint in cluster.config.endpoints.values()]
     known = {int(port) for _, _, port in ends}
     known |= {server._running.flight._listener._server.server_limits.sockets[0] for server in cluster.servers.values()}
-    backend = ClusterClient(tuple(cluster.config.endpoints.values()), ClientOptions(WAIT_S))
-    with Database(backend) as database:
+    with marble.connect(cluster.url, timeout_s=WAIT_S) as database:
         table = database.create_table("t", SCHEMA, ["id"], merge={"sum": "sum", "text": "max"})
         table.write({"id": -1, "sum": 1, "text": ""})
         eventually(lambda: {*map(carrier, cluster.config.endpoints.values())} == {"ucx"}, "streams over UCX")

@@ -340,6 +340,14 @@ cdef class ClientWrites:
             with nogil:
                 self.take_rows(call, rows, shared_ptr[CBuffer]())
 
+    def call(self, number, queue, begins, session, sequence, group, table, kind, payload):
+        cdef CCall call
+        call.number, call.queue, call.begins, call.session, call.sequence = number, queue, begins, session, sequence
+        call.group, call.table, call.kind = group, table, kind
+        cdef shared_ptr[CBuffer] body = unwrap_buffer(payload).ValueOrDie()
+        with nogil:
+            self.take_call(call, body)
+
     def flush(self):
         with nogil:
             self.commit()
@@ -353,6 +361,12 @@ cdef class ClientWrites:
         cdef vector[LineAnswer] lines
         cdef bint pending = self.take_answers(&calls, &lines)
         return lines, pending
+
+    def take_call_answers(self):
+        cdef string calls
+        cdef vector[LineAnswer] lines
+        cdef bint pending = self.take_answers(&calls, &lines)
+        return <bytes>calls, pending
 
     def wake(self):
         self.mailbox.get().bell.get().Ring()

@@ -18,12 +18,12 @@ cdef class Sequencer:
     cdef int64_t nbytes, running, running_max, holds
     cdef double timeout_s
     cdef bint by_key, releasing, may_block
-    cdef object key, backlog
+    cdef object key, backlog, clock
     cdef Pending shrunk  # Completes when the next change has.
     cdef object __weakref__
 
-    def __cinit__(self, double timeout_s, *, bint by_key=True, int64_t running_max=2**62):
-        self.timeout_s, self.by_key, self.running_max = timeout_s, by_key, running_max
+    def __cinit__(self, double timeout_s, *, bint by_key=True, int64_t running_max=2**62, clock=None):
+        self.timeout_s, self.by_key, self.running_max, self.clock = timeout_s, by_key, running_max, clock
         self.backlog = deque()
         self.may_block = not is_engine_thread()
 
@@ -77,9 +77,12 @@ cdef class Sequencer:
         self.holds -= 1
         self.release(change)
 
+    cdef double now(self) except? -1:
+        return monotonic() if self.clock is None else self.clock()
+
     cdef int adopt(self, Pending change) except -1:
         change.sequencer = self
-        change.deadline = min(change.deadline, monotonic() + self.timeout_s, <double>THIS_CALL.deadline)
+        change.deadline = min(change.deadline, self.now() + self.timeout_s, <double>THIS_CALL.deadline)
         return 0
 
     cdef bint await_shrinking(self, double deadline) except -1:
@@ -133,7 +136,7 @@ cdef class Sequencer:
         if self.releasing or not self.backlog:
             return 0
         cdef bint answered = not isinstance(completed.error, (UnavailableError, OutcomeUnknownError))
-        cdef double now = monotonic()
+        cdef double now = self.now()
         self.releasing = True
         try:
             while self.backlog:

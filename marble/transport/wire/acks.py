@@ -51,19 +51,21 @@ class Ack:
     error_code: str | None = None
     message: str = ""
     leader: str | None = None
+    reason: str | None = None
 
     @classmethod
     def of_error(cls, error: MarbleError) -> Ack:
         """The ack that makes a client raise `error`."""
         leader = error.leader if isinstance(error, NotLeaderError) else None
-        return cls(error_code=error.code, message=str(error), leader=leader)
+        return cls(error_code=error.code, message=str(error), leader=leader, reason=error.reason)
 
     def error(self) -> MarbleError | None:
         """The error that this ack stands for, or None."""
         if self.error_code is None:
             return None
         kind = ERROR_CODES.get(self.error_code, InvariantError)
-        return NotLeaderError(self.message, self.leader) if issubclass(kind, NotLeaderError) else kind(self.message)
+        error = NotLeaderError(self.message, self.leader) if issubclass(kind, NotLeaderError) else kind(self.message)
+        return error.because(self.reason)
 
     def raise_for_error(self) -> Ack:
         """Return this ack, or raise the error that it stands for."""
@@ -91,6 +93,7 @@ class _Ack(Message):
     error: str | None = None
     message: str = ""
     leader: str | None = None
+    reason: str | None = None
 
 
 _ONE_OR_SEVERAL: Final[Any] = _Ack | list[_Ack]
@@ -119,7 +122,8 @@ def encode_acks(acks: Sequence[Ack]) -> bytes:
 def _ack_to_json(ack: Ack) -> dict[str, object]:
     if ack.error_code is None:
         return {"index": ack.index, "term": ack.term, "value": ack.value}
-    return {"error": ack.error_code, "message": ack.message[:MESSAGE_CHARACTERS_MAX], "leader": ack.leader}
+    reason = {"reason": str(ack.reason)} if ack.reason else {}
+    return {"error": ack.error_code, "message": ack.message[:MESSAGE_CHARACTERS_MAX], "leader": ack.leader, **reason}
 
 
 def decode_ack(data: bytes | pa.Buffer) -> Ack:
@@ -154,7 +158,7 @@ def _ack_from_json(ack: _Ack) -> Ack:
     if ack.error is not None:
         # A code that this version does not know is still an error.
         code = ack.error if ack.error in ERROR_CODES else InvariantError.code
-        return Ack(error_code=code, message=ack.message, leader=ack.leader)
+        return Ack(error_code=code, message=ack.message, leader=ack.leader, reason=ack.reason)
     if ack.index is None or ack.term is None or ack.value is None:
         raise ProtocolError("an ack must have an error, or index, term and value")
     return Ack(ack.index, ack.term, ack.value)

@@ -1,7 +1,7 @@
 """Errors over Flight: each `MarbleError` becomes a Flight error and the same `MarbleError` again at the other end.
 
-A Flight error carries, in ``extra_info``, a JSON object: ``code`` (a key of `marble.errors.ERROR_CODES`), ``message``,
-for a NotLeaderError ``leader`` (``host:port`` or null), and for a NoRoomError ``unread``. Clients in other languages can read it too.
+A Flight error carries, in ``extra_info``, a JSON object: ``code`` (a key of `marble.errors.ERROR_CODES`), ``message``, perhaps
+a ``reason``, for a NotLeaderError ``leader`` (``host:port`` or null), and for a NoRoomError ``unread``. Clients in other languages can read it too.
 
 Rule 1: an error without that object says nothing about what happened at the server. For a call that changes something,
 the outcome is then unknown, and only an error that the server itself sent makes it known.
@@ -27,6 +27,7 @@ from marble.errors import (
     NotLeaderError,
     OutcomeUnknownError,
     ProtocolError,
+    Reason,
     UnauthenticatedError,
     UnavailableError,
     UsageError,
@@ -47,9 +48,6 @@ MESSAGE_BYTES_MAX: Final = 2400
 """Errors travel in HTTP/2 trailers, of which gRPC accepts 8 KiB in all. A message is in there three times, each time written otherwise."""
 
 TOO_LONG_ON_THE_WAY: Final = "a proxy on the way takes no request as long as this (nginx: client_max_body_size 0)"
-
-SEND_SMALLER: Final = "at most; send smaller batches"
-"""How a port ends its refusal of a message that it has not read."""
 
 _NO_THREAD: Final = f"the node can start no more threads: {threads.ADVICE}"
 _EXHAUSTED: Final = "Server Threadpool Exhausted"
@@ -152,6 +150,8 @@ def to_flight_error(error: BaseException) -> fl.FlightError:
     info: dict[str, Any] = {"code": error.code, "message": message}
     if isinstance(error, NotLeaderError):
         info["leader"] = error.leader
+    if error.reason is not None:
+        info["reason"] = error.reason
     if isinstance(error, NoRoomError):
         info["unread"] = True
     flight_class = next((_FLIGHT_CLASSES[kind] for kind in type(error).__mro__ if kind in _FLIGHT_CLASSES), None)
@@ -199,7 +199,9 @@ def from_flight_error(error: BaseException, *, changes: bool = False, peer: str 
     if _has_no_thread(error):
         return UnavailableError(f"{who}{_NO_THREAD}")
     if sizes := _TOO_LARGE.search(str(error)):
-        return UsageError(f"a message of {sizes[1]} bytes: {sizes[2]} {SEND_SMALLER}")
+        return UsageError(f"a message of {sizes[1]} bytes: {sizes[2]} at most; send smaller batches").because(
+            Reason.MESSAGE_TOO_LARGE
+        )
     if _REFUSED_ON_THE_WAY.search(str(error)) and not isinstance(error, fl.FlightUnauthenticatedError):
         return ForbiddenError(f"{who}refused: {cause_of(error)}")
     if isinstance(error, fl.FlightUnavailableError | fl.FlightTimedOutError | fl.FlightCancelledError):
@@ -291,4 +293,4 @@ def _told(error: BaseException) -> MarbleError | None:
     if kind is NotLeaderError:
         leader = info.get("leader")
         return NotLeaderError(info["message"], leader if isinstance(leader, str) else None)
-    return kind(info["message"])
+    return kind(info["message"]).because(info.get("reason"))

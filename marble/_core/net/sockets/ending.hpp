@@ -15,9 +15,10 @@ namespace marble {
 
 namespace fl = arrow::flight;
 
-// The error of who sends what may not be sent. `why` has neither quotes nor backslashes.
-inline arrow::Status Misuse(const std::string& why) {
-  return fl::MakeFlightError(fl::FlightStatusCode::Failed, why, "{\"code\": \"usage\", \"message\": \"" + why + "\"}");
+// The error of who sends what may not be sent. `why` has neither quotes nor backslashes. `reason`: see marble.errors.Reason.
+inline arrow::Status Misuse(const std::string& why, const std::string& reason = "") {
+  const std::string more = reason.empty() ? "" : ", \"reason\": \"" + reason + "\"";
+  return fl::MakeFlightError(fl::FlightStatusCode::Failed, why, "{\"code\": \"usage\", \"message\": \"" + why + "\"" + more + "}");
 }
 
 inline std::string EncodeEnding(const arrow::Status& status) {

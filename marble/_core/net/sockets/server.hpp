@@ -341,7 +341,7 @@ class SocketServer {
       ServerSocketStream stream(link);
       const fl::Ticket ticket{words[1]};
       status = state.handler(context, gets ? &ticket : nullptr, &stream);
-      if (!link->refusal().empty()) status = Misuse(link->refusal());
+      if (!link->refusal().empty()) status = Misuse(link->refusal(), "message_too_large");
     }
     context.End(status);
     if (link->unread()) ++*state.limits.slow_readers;

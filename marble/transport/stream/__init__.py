@@ -1,1 +1,0 @@
-"""A client's stream of writes, from its side."""

@@ -1,0 +1,12 @@
+"""A database on a node that a test has set up itself."""
+
+from marble import Database
+from marble.lsm.machine import TableMachine
+from marble.node.host import NodeHost
+from marble.node.local_replica import LocalReplica
+from marble.node.node import Node
+from marble.router.router import Router
+
+
+def database_on(node: Node, machine: TableMachine) -> Database:
+    return Database(Router(NodeHost(LocalReplica(node, machine)), None))
