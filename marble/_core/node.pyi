@@ -12,6 +12,8 @@ from marble._core.raft import FrameAppender, Proposal
 from marble._core.replication import Replication
 from marble._core.rows import PlainTable
 from marble.model.machine import Result
+from marble.runtime.env import Clock
+from marble.runtime.metrics import Counter
 
 AWAIT_LEASE: Final[int]
 REFUSED: Final[int]
@@ -35,8 +37,8 @@ class Owner(Protocol):
     def failed(self, error: BaseException) -> None:
         """The node must stop."""
 
-    def receive(self, sender: int, packets: Sequence[tuple[bytes, pa.RecordBatch | None]]) -> None:
-        """Give the engine packets that change a term or a role, or are malformed. Raises ProtocolError."""
+    def receive(self, sender: int, messages: Sequence[PeerMessage]) -> None:
+        """Give the engine messages that change a term or a role, or are malformed. Raises ProtocolError."""
 
 @type_check_only
 class WritesOwner(Protocol):
@@ -63,6 +65,66 @@ class MessageHead(TypedDict):
     commit: int
     reject_hint: int
     context: int
+
+type PeerMessage = tuple[MessageHead, pa.RecordBatch | None]
+"""A Raft message and its rows."""
+type Route = tuple[int, int, int]
+"""The checksum of the cluster id, the sender and the receiver."""
+
+@type_check_only
+class PacketCompressor[P](Protocol):
+    """What `LinkQueue` needs of `marble.transport.wire.compression.Compressor`."""
+
+    def wrap(self, metadata: bytes, batch: pa.RecordBatch | None) -> P: ...
+    def wrote(self, nbytes: int, seconds: float) -> None: ...
+
+def encode_packets(
+    route: Route, messages: Iterable[PeerMessage], batch_bytes_min: int
+) -> list[tuple[bytes, pa.RecordBatch | None]]:
+    """Metadata and batch of each packet: see ``node/packet.hpp``. Appends with less than `batch_bytes_min` are packed."""
+
+def decode_packet(
+    route: Route, metadata: pa.Buffer, batch: pa.RecordBatch | None, entry_bytes_max: int
+) -> list[PeerMessage]:
+    """The messages of a packet, with validated and aligned rows. Raises ProtocolError."""
+
+@final
+class LinkQueue[P]:
+    """The Raft messages for one stream of a link: see ``node/peer_queue.hpp``. A `marble.transport.link.interfaces.SendQueue`.
+
+    `sent` and `dropped` count messages. For `in_flight_s` after an append was written, its repetition has no entries.
+    """
+
+    def __new__(
+        cls,
+        route: Route,
+        compressor: PacketCompressor[P],
+        clock: Clock,
+        sent: Counter,
+        dropped: Counter,
+        *,
+        batch_bytes_min: int,
+        bytes_max: int,
+        messages_max: int,
+        in_flight_s: float,
+    ) -> Self: ...
+    def put(self, messages: Iterable[PeerMessage]) -> bool:
+        """Queue all of `messages`, or none. Never waits. False: their groups must resend all appends in flight."""
+
+    def drop_all(self) -> int:
+        """Drop what is queued, and return how many messages that were. The caller tells their groups."""
+
+    @property
+    def queued_bytes(self) -> int:
+        """What was accepted and is neither written nor dropped."""
+
+    def accept(self) -> None: ...
+    def refuse(self) -> None: ...
+    def wake(self) -> None: ...
+    def take(self, timeout_s: float) -> bool: ...
+    def packets(self) -> list[P]: ...
+    def written(self, seconds: float) -> None: ...
+    def give_up(self) -> int: ...
 
 @final
 class QueuedWrite:
@@ -308,12 +370,6 @@ class ClientCalls:
 
     def stop(self) -> None:
         """Ask the client to reconnect. Any thread."""
-
-def join_packets(packets: Sequence[pa.Buffer]) -> pa.Buffer:
-    """One message of several packets, as peers are sent them."""
-
-def split_packets(message: pa.Buffer) -> list[pa.Buffer]:
-    """The packets of such a message; none if it is no such message."""
 
 def scan_small(
     reader: Reader, columns: list[int], lower: bytes, upper: bytes | None, reverse: bool, limit: int

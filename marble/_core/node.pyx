@@ -23,7 +23,8 @@ from pyarrow.includes.common cimport CStatus
 from pyarrow.includes.libarrow cimport CBuffer, CRecordBatch, CSchema
 from marble._core.apply cimport Applier, EntryResult
 from marble._core.bindings cimport (
-    CResult, batch_of, copy_of, import_pyarrow, raise_status, unwrap_batch, unwrap_buffer, wrap_batch, wrap_buffer,
+    CResult, TotalBufferSize, batch_of, copy_of, import_pyarrow, raise_status, release_gil, take_gil, unwrap_batch, unwrap_buffer,
+    wrap_batch, wrap_buffer,
 )
 from marble._core.lsm cimport CLsmReader, CScanOptions, Reader
 from marble._core.raft cimport Entries, FrameAppender, OwnedEntries, Proposal, ProposalData
@@ -43,6 +44,7 @@ include "node/entry_buffer.pxi"
 include "node/requests.pxi"
 include "node/replicator.pxi"
 include "node/flush.pxi"
+include "node/link_queue.pxi"
 include "node/replicators.pxi"
 include "node/local_requests.pxi"
 include "node/client_writes.pxi"

@@ -10,9 +10,8 @@ import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import Final, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
-import pyarrow as pa
 import pyarrow.flight as fl
 
 from marble._core.node import Replicators
@@ -22,8 +21,11 @@ from marble.logstore.log import Log
 from marble.runtime.metrics import Metrics
 from marble.runtime.threads import are_greenlets
 from marble.transport.link.peer_stream import FlightStream
-from marble.transport.wire.codec import Codec, Envelope
+from marble.transport.wire.codec import Codec, Envelope, from_wire
 from marble.transport.wire.errors import STREAM_ERRORS
+
+if TYPE_CHECKING:
+    from marble._core.node import PeerMessage
 
 RETRY_S: Final = 1.0
 """Between a stream to a peer that failed and the next attempt."""
@@ -205,11 +207,9 @@ class NodeReplication:
     def failed(self, error: BaseException) -> None:
         self._engine.fail(error)
 
-    def receive(self, sender: int, packets: Sequence[tuple[bytes, pa.RecordBatch | None]]) -> None:
-        assert self._transport is not None
-        decode = self._transport.codec.decode
+    def receive(self, sender: int, messages: Sequence[PeerMessage]) -> None:
         # The stream's next messages must not overtake these.
-        self._engine.take_in([each for packet in packets for each in decode(sender, *packet)]).wait(TURN_S)
+        self._engine.take_in([from_wire(sender, self._node, head, rows) for head, rows in messages]).wait(TURN_S)
 
     # -- the threads -------------------------------------------------------------------------------------------------
 

@@ -9,17 +9,15 @@ from typing import TYPE_CHECKING, Final
 import pyarrow as pa
 
 from marble._core.node import Channel, LogWrite, Replicators
-from marble._core.raft import entry_span, membership_changes
-from marble._core.replication import EntrySpan
 from marble.errors import InvariantError
 from marble.logstore.log import Log
 from marble.node.replication import READ_LANE
-from marble.raft.messages import REPLICATION, Message, MessageKind
+from marble.raft.messages import REPLICATION
 from marble.testing.context import SimulationContext
-from marble.transport.wire.codec import Envelope
+from marble.transport.wire.codec import Envelope, from_wire, to_wire
 
 if TYPE_CHECKING:
-    from marble._core.node import MessageHead
+    from marble._core.node import MessageHead, PeerMessage
 
 _LANES: Final = (0, READ_LANE)
 
@@ -68,7 +66,7 @@ class SimulatedStreams:
     def failed(self, error: BaseException) -> None:
         self._failure = self._failure or error
 
-    def receive(self, sender: int, packets: Sequence[tuple[bytes, pa.RecordBatch | None]]) -> None:
+    def receive(self, sender: int, messages: Sequence[PeerMessage]) -> None:
         raise InvariantError("simulated streams carry no packets")
 
     def check(self) -> None:
@@ -108,39 +106,11 @@ class SimulatedStreams:
             return False
         if message.sender not in self._inbound:
             self._inbound[message.sender] = Channel(partial(self._post, message.sender))
-        head: MessageHead = {
-            "group": envelope.group,
-            "kind": message.kind,
-            "flags": int(message.reject),
-            "priority": 0,
-            "term": message.term,
-            "log_index": message.log_index,
-            "log_term": message.log_term,
-            "commit": message.commit,
-            "reject_hint": message.reject_hint,
-            "context": message.context,
-        }
-        taken = self.replicators.deliver(message.sender, head, envelope.batch, self._inbound[message.sender])
+        head, rows = to_wire(message.sender, self._node, envelope)
+        taken = self.replicators.deliver(message.sender, head, rows, self._inbound[message.sender])
         self._context.injected["messages stepped by streams"] += taken
         self.check()
         return taken
 
     def _post(self, peer: int, head: MessageHead, rows: pa.RecordBatch | None) -> None:
-        kind, entries = MessageKind(head["kind"]), None
-        if kind is MessageKind.APPEND_ENTRIES:
-            entries = EntrySpan.of(head["log_index"] + 1, []) if rows is None else entry_span(rows)
-        message = Message(
-            kind,
-            self._node,
-            peer,
-            head["term"],
-            head["log_index"],
-            head["log_term"],
-            head["commit"],
-            entries,
-            bool(head["flags"]),
-            head["reject_hint"],
-            head["context"],
-            changes=() if rows is None else membership_changes(rows),
-        )
-        self._send(peer, [Envelope(head["group"], message, rows)])
+        self._send(peer, [from_wire(self._node, peer, head, rows)])

@@ -9,9 +9,8 @@ from typing import Any
 
 import pyarrow as pa
 import pyarrow.flight as flight
-from fuzz.target import Finding, Target, batch_of, join, split, stream_of
+from fuzz.target import Target, batch_of, join, split, stream_of
 
-from marble._core.node import join_packets, split_packets
 from marble._core.raft import (
     Proposal,
     build_entries,
@@ -96,16 +95,15 @@ def _messages() -> list[Envelope]:
 
 def _packets() -> list[bytes]:
     *bringing, beat, vote = _messages()
-    packets = [packet for each in bringing for packet in ONE.encode(2, [beat, each, vote])]
-    packets += ONE.encode(2, [beat, vote])
+    packets = ONE.encode(2, bringing, batch_bytes_min=0) + ONE.encode(2, [beat, vote])
+    packets += ONE.encode(2, [beat, bringing[0], vote, bringing[0]])
     return [join(each.metadata, b"" if each.batch is None else stream_of(each.batch)) for each in packets]
 
 
 def _parse_packet(data: bytes) -> None:
     metadata, stream = split(data, 2)
     envelopes = TWO.decode(1, metadata, batch_of(stream) if stream else None)
-    again = ONE.encode(2, envelopes)
-    assert b"".join(packet.metadata for packet in again) == metadata
+    assert [each for packet in ONE.encode(2, envelopes) for each in TWO.decode(1, *packet)] == envelopes
 
 
 def _mend_packet(data: bytes) -> bytes:
@@ -124,9 +122,9 @@ def _mend_packet(data: bytes) -> bytes:
             columns["checksum"] = pa.array([_row_checksum(*row) for row in rows], pa.uint64())
         batch = pa.record_batch(list(columns.values()), schema=ENTRY_SCHEMA)
         stream = stream_of(batch)
-        if len(metadata) >= 40:
-            metadata = metadata[:36] + struct.pack("<I", batch.num_rows) + metadata[40:]
-    if len(metadata) >= 40:
+        if len(metadata) >= 104:
+            metadata = metadata[:96] + struct.pack("<I", batch.num_rows) + metadata[100:]
+    if len(metadata) == 40 + 64 * int.from_bytes(metadata[32:36], "little"):  # It has no packed entries.
         seed = 0 if batch is None or not batch.schema.equals(ENTRY_SCHEMA) else places_checksum(batch)
         metadata = metadata[:8] + struct.pack("<Q", xxh3_64(metadata[16:], seed)) + metadata[16:]
     return join(metadata, stream)
@@ -140,17 +138,6 @@ def _packed() -> list[bytes]:
 def _parse_packed(data: bytes) -> None:
     rows = int.from_bytes(data[:4], "little")
     unpack_entries(data[4:], rows, 1 << 20).validate(full=True)
-
-
-def _bundles() -> list[bytes]:
-    packets = [pa.py_buffer(data) for data in (b"", b"a", b"bc" * 50, *_packed())]
-    return [join_packets(packets).to_pybytes(), join_packets(packets[1:2]).to_pybytes()]
-
-
-def _parse_bundle(data: bytes) -> None:
-    packets = split_packets(pa.py_buffer(data))
-    if packets and join_packets(packets).to_pybytes() != data:
-        raise Finding("the packets of a message do not make it again")
 
 
 def _row_checksum(kind: int, session: int, sequence: int, table: int, payload: bytes) -> int:
@@ -267,7 +254,6 @@ WIRE_TARGETS: Sequence[Target] = (
     Target("hello", _hellos, _parse_hello, (ProtocolError,), _mend_hello),
     Target("packet", _packets, _parse_packet, (ProtocolError,), _mend_packet),
     Target("packed_entries", _packed, _parse_packed, (ProtocolError,)),
-    Target("packets_together", _bundles, _parse_bundle, ()),
     Target("ticket", _tickets, decode_ticket, (UsageError,)),
     Target("changes_ticket", _change_tickets, decode_changes_ticket, (UsageError,)),
     Target("fetch", _fetches, lambda data: decode_fetch(pa.py_buffer(data)), (UsageError,)),

@@ -16,8 +16,8 @@ from logstore.test_concurrent_writes import WAIT_S, command, numbers, open_log
 from transport.pki import LOCAL, authority, client
 
 from marble._core.apply import Applier
-from marble._core.node import Channel, Replicators, split_packets
-from marble._core.raft import build_entries, entry_span, pack_entries
+from marble._core.node import Channel, Replicators
+from marble._core.raft import build_entries, entry_span
 from marble.commands.certs import issue
 from marble.raft.config import RaftConfig
 from marble.raft.messages import Message, MessageKind
@@ -60,8 +60,8 @@ class Follower(fl.FlightServerBase):  # type: ignore[misc]  # pyarrow has no typ
         assert self.may_read.wait(WAIT_S)
         self.replicators.serve(1, None, FOLLOWER, reader, writer)
 
-    def receive(self, sender: int, packets: Sequence[tuple[bytes, pa.RecordBatch]]) -> None:
-        self.left += [(rows["group"][0].as_py(), rows["index"][0].as_py()) for _, rows in packets]
+    def receive(self, sender: int, messages: Sequence[tuple[Any, pa.RecordBatch]]) -> None:
+        self.left += [(rows["group"][0].as_py(), rows["index"][0].as_py()) for _, rows in messages]
 
 
 @pytest.fixture(params=["tcp", "auto", "tls"])
@@ -80,7 +80,7 @@ def append(group: int, index: int, term: int = 1) -> pa.Buffer:
     before = min(1, index - 1)
     message = Message(MessageKind.APPEND_ENTRIES, 1, 2, term, index - 1, before, entries=entry_span(rows))
     (packet,) = LEADER.encode(2, [Envelope(group, message, rows)])
-    return pack_entries(rows, packet.metadata)
+    return pa.py_buffer(packet.metadata)
 
 
 def answers_to(follower: Follower, appends: Sequence[pa.Buffer]) -> list[Place]:
@@ -95,9 +95,7 @@ def answers_to(follower: Follower, appends: Sequence[pa.Buffer]) -> list[Place]:
         follower.may_read.set()
         with contextlib.suppress(StopIteration):
             while True:
-                said = reader.read_chunk().app_metadata
-                for packet in split_packets(said) or [said]:
-                    answers += LEADER.decode(2, packet.to_pybytes(), None)
+                answers += LEADER.decode(2, reader.read_chunk().app_metadata.to_pybytes(), None)
         writer.close()
     return [(answer.group, answer.message.log_index) for answer in answers]
 

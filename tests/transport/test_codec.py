@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import struct
 
 import pyarrow as pa
@@ -27,7 +28,7 @@ from marble.errors import InvariantError, ProtocolError, UsageError
 from marble.lsm import payload
 from marble.model.schema import ENTRY_SCHEMA
 from marble.raft.messages import PRIORITY_MAX, Message, MessageKind
-from marble.transport.wire.codec import MESSAGES_PER_PACKET_MAX, Codec, Envelope, Lane, Packet
+from marble.transport.wire.codec import Codec, Envelope, Lane, Packet
 from marble.transport.wire.snapshot_rows import Offer, Piece, offer_of, offer_row, piece_of, piece_row
 from marble.types import INDEX_MAX, EntryKind, Members, Position, SnapshotMeta
 
@@ -36,6 +37,7 @@ TWO = Codec("cluster", 2, 1 << 20)
 META = SnapshotMeta(9, 3, Members((1, 2), (2, 3), (4,), (3,), True))
 ENDPOINTS = {1: "a:7001", 4: "d:7004"}
 PAYLOAD = encode_payload(pa.record_batch({"a": [1, 2, 3]}))
+MESSAGES_PER_PACKET_MAX = 4096
 NUMBER = st.integers(0, INDEX_MAX)
 
 
@@ -81,12 +83,17 @@ def replaced(batch: pa.RecordBatch, name: str, value: object) -> pa.RecordBatch:
 def forged(envelope: Envelope) -> Packet:
     """The packet of `envelope`, whose parts need not fit each other, with the right checksum."""
     message, batch = envelope.message, envelope.batch
-    flags = (1 if message.reject else 0) | (0 if batch is None else 2)
     numbers = (message.term, message.log_index, message.log_term, message.commit, message.reject_hint, message.context)
-    body = struct.pack("<IBBH6Q", envelope.group, message.kind, flags, message.priority, *numbers)
     rows, seed = (0, 0) if batch is None else (batch.num_rows, places_checksum(batch))
-    rest = struct.pack("<QIIII", xxh3_64(b"cluster"), 1, 2, 1, rows) + body
+    slot = struct.pack("<IBBH6QII", envelope.group, message.kind, message.reject, message.priority, *numbers, rows, 0)
+    rest = struct.pack("<QIIII", xxh3_64(b"cluster"), 1, 2, 1, 0) + slot
     return Packet(struct.pack("<4sHHQ", b"MBLP", 1, 0, xxh3_64(rest, seed)) + rest, batch)
+
+
+def unpacked(envelope: Envelope) -> Packet:
+    """The packet of `envelope` with its rows as a record batch, however small they are."""
+    (packet,) = ONE.encode(2, [envelope], batch_bytes_min=0)
+    return packet
 
 
 def heartbeat(group: int = 0, commit: int = 0) -> Envelope:
@@ -137,9 +144,9 @@ BRINGING = st.one_of(
 
 
 @settings(deadline=None, max_examples=80)
-@given(st.lists(st.one_of(messages(), BRINGING)))
-def test_round_trip_keeps_messages_rows_and_order(envelopes: list[Envelope]) -> None:
-    packets = ONE.encode(2, envelopes)
+@given(st.lists(st.one_of(messages(), BRINGING)), st.sampled_from([0, 2 * PAYLOAD.size, 1 << 20]))
+def test_round_trip_keeps_messages_rows_and_order(envelopes: list[Envelope], batch_bytes_min: int) -> None:
+    packets = ONE.encode(2, envelopes, batch_bytes_min)
     back = [envelope for packet in packets for envelope in decode(packet)]
     assert [(e.group, e.message) for e in back] == [(e.group, e.message) for e in envelopes]
     for got, sent in zip(back, envelopes, strict=True):
@@ -147,9 +154,13 @@ def test_round_trip_keeps_messages_rows_and_order(envelopes: list[Envelope]) -> 
         assert got.batch is None or got.batch.equals(sent.batch)
 
 
-def test_each_packet_brings_entries_once() -> None:
-    packets = ONE.encode(2, [heartbeat(), append(first=5), append(first=7), heartbeat(), append(first=9)])
-    assert [(len(decode(packet)), packet.batch.num_rows) for packet in packets] == [(2, 2), (2, 2), (1, 2)]
+def test_small_messages_share_a_packet_within_its_limits() -> None:
+    envelopes = [heartbeat(), append(first=5), append(first=7, rows=3), heartbeat(), append(first=10)]
+    packets = ONE.encode(2, envelopes, batch_bytes_min=3 * PAYLOAD.size)
+    assert [(len(decode(packet)), packet.batch is None) for packet in packets] == [(2, True), (1, False), (2, True)]
+    packets = ONE.encode(2, [append()] * 2000)
+    assert sum(len(decode(packet)) for packet in packets) == 2000
+    assert all(len(packet.metadata) <= 1 << 20 for packet in packets)
     assert [len(decode(packet)) for packet in ONE.encode(2, [heartbeat()] * (MESSAGES_PER_PACKET_MAX + 1))] == [
         MESSAGES_PER_PACKET_MAX,
         1,
@@ -158,7 +169,7 @@ def test_each_packet_brings_entries_once() -> None:
 
 
 def test_rows_arrive_aligned_and_unshared() -> None:
-    packet = ONE.encode(2, [append()])[0]
+    packet = unpacked(append())
     envelope = decode(packet)[0]
     assert envelope.batch is not None
     address = payload_at(envelope.batch, 1).address
@@ -168,7 +179,34 @@ def test_rows_arrive_aligned_and_unshared() -> None:
 
 def test_any_changed_byte_of_the_metadata_is_refused() -> None:
     for bringing in (append(), offer(), piece()):
-        flip_and_cut(ONE.encode(2, [heartbeat(commit=9), bringing])[0])
+        flip_and_cut(unpacked(bringing))
+    flip_and_cut(ONE.encode(2, [heartbeat(commit=9), heartbeat(3)])[0])
+
+
+def test_no_changed_byte_changes_packed_entries() -> None:
+    """Only the padding between their columns is not checked."""
+    sent = [append(), heartbeat(), append(group=8, rows=3)]
+    ((metadata, batch),) = ONE.encode(2, sent)
+    assert batch is None
+    assert all(payload_at(each.batch, 1).address % 64 == 0 for each in TWO.decode(1, metadata, None)[::2])
+    for at in range(len(metadata)):
+        changed = bytearray(metadata)
+        changed[at] ^= 0x10
+        with contextlib.suppress(ProtocolError):
+            assert TWO.decode(1, bytes(changed), None) == sent
+            assert metadata[at] == 0
+        with pytest.raises(ProtocolError):
+            TWO.decode(1, metadata[:at], None)
+    with pytest.raises(ProtocolError):
+        TWO.decode(1, metadata + bytes(64), None)
+
+
+def test_only_an_append_in_a_packet_without_a_batch_has_packed_entries() -> None:
+    ((metadata, _),) = ONE.encode(2, [append()])
+    other_kind = metadata[:44] + bytes([MessageKind.PROPOSAL]) + metadata[45:]
+    for packet in (Packet(metadata, append().batch), Packet(other_kind, None)):
+        with pytest.raises(ProtocolError, match="packed entries that it cannot have"):
+            decode(packet)
 
 
 def flip_and_cut(packet: Packet) -> None:
@@ -181,7 +219,7 @@ def flip_and_cut(packet: Packet) -> None:
         with pytest.raises(ProtocolError):
             TWO.decode(1, packet.metadata[:size], packet.batch)
     with pytest.raises(ProtocolError):
-        TWO.decode(1, packet.metadata + bytes(56), packet.batch)
+        TWO.decode(1, packet.metadata + bytes(64), packet.batch)
 
 
 @pytest.mark.parametrize(
@@ -203,7 +241,7 @@ def flip_and_cut(packet: Packet) -> None:
     ],
 )
 def test_any_changed_column_of_the_entries_is_refused(name: str, values: list[object]) -> None:
-    packet = ONE.encode(2, [append()])[0]
+    packet = unpacked(append())
     at = packet.batch.schema.get_field_index(name)
     column = pa.array(values, packet.batch.schema.field(at).type)
     columns = [column if i == at else packet.batch.column(i) for i in range(packet.batch.num_columns)]
@@ -214,7 +252,7 @@ def test_any_changed_column_of_the_entries_is_refused(name: str, values: list[ob
 @pytest.mark.parametrize("bringing", [offer(), piece()], ids=["offer", "piece"])
 @pytest.mark.parametrize("name", ENTRY_SCHEMA.names)
 def test_any_changed_column_of_a_snapshots_row_is_refused(bringing: Envelope, name: str) -> None:
-    packet = ONE.encode(2, [bringing])[0]
+    packet = unpacked(bringing)
     assert packet.batch is not None
     value = packet.batch.column(name)[0].as_py()
     for other in (None, value + bytes(64), b"") if isinstance(value, bytes) else (None, value ^ 1):
@@ -224,7 +262,7 @@ def test_any_changed_column_of_a_snapshots_row_is_refused(bringing: Envelope, na
 
 
 def test_wrong_batches_are_refused() -> None:
-    packet = ONE.encode(2, [append()])[0]
+    packet = unpacked(append())
     for batch in (None, packet.batch.slice(0, 1), packet.batch.slice(0, 0), pa.record_batch({"a": [1, 2]})):
         with pytest.raises(ProtocolError):
             TWO.decode(1, packet.metadata, batch)
@@ -235,7 +273,7 @@ def test_wrong_batches_are_refused() -> None:
 
 
 def test_offsets_that_lead_outside_the_payloads_are_refused() -> None:
-    packet = ONE.encode(2, [append()])[0]
+    packet = unpacked(append())
     for offsets in ([0, PAYLOAD.size, 2**30], [0, 2 * PAYLOAD.size, PAYLOAD.size], [-64, 0, 64]):
         # pyarrow makes no such array itself: change the offsets in the bytes of a good message.
         good = packet.batch.serialize().to_pybytes()
@@ -249,7 +287,9 @@ def test_offsets_that_lead_outside_the_payloads_are_refused() -> None:
 
 def test_more_bytes_than_allowed_are_refused() -> None:
     small = Codec("cluster", 2, 4 * PAYLOAD.size)
-    assert small.decode(1, *ONE.encode(2, [append(rows=1)])[0])
+    assert small.decode(1, *unpacked(append(rows=1)))
+    with pytest.raises(ProtocolError, match="are allowed"):
+        small.decode(1, *unpacked(append(rows=5)))
     with pytest.raises(ProtocolError, match="are allowed"):
         small.decode(1, *ONE.encode(2, [append(rows=5)])[0])
 
@@ -327,7 +367,6 @@ def test_rows_of_a_snapshot_tell_what_was_put_in() -> None:
         envelope = decode(ONE.encode(2, [piece(offset=5, data=data)])[0])[0]
         assert envelope.batch is not None
         assert piece_of(envelope.batch) == Piece(Position(9, 3), 5, pa.py_buffer(data))
-        assert envelope.nbytes - heartbeat().nbytes == (len(data) + 63) // 64 * 64
     assert piece_row(7, Position(9, 3), 5, memoryview(b"abc")).equals(piece_row(7, Position(9, 3), 5, b"abc"))
 
 
@@ -336,7 +375,8 @@ def test_each_packet_brings_one_snapshot_row() -> None:
     assert [[e.message.kind.name for e in decode(packet)] for packet in packets] == [
         ["SNAPSHOT_PIECE"],
         ["APPEND_ENTRIES"],
-        ["SNAPSHOT_PIECE", "HEARTBEAT"],
+        ["SNAPSHOT_PIECE"],
+        ["HEARTBEAT"],
         ["INSTALL_SNAPSHOT"],
     ]
 
@@ -352,7 +392,7 @@ def row_like(kind: int = 11, session: int = 10, sequence: int = 10, payload: byt
 
 def test_a_forged_packet_is_as_a_true_one() -> None:
     for envelope in (heartbeat(), append(), offer(), piece()):
-        packet = ONE.encode(2, [envelope])[0]
+        packet = unpacked(envelope)
         assert forged(envelope).metadata == packet.metadata
         assert decode(forged(envelope))[0].message == envelope.message
     assert decode(forged(piece()._replace(batch=row_like())))
@@ -415,10 +455,10 @@ def test_rows_that_do_not_fit_their_message_are_refused(
 def test_rows_that_several_messages_claim_are_refused() -> None:
     for first, second in ((append(), append()), (piece(), append()), (piece(), piece())):
         packets = [forged(first), forged(second)]
-        rest = packets[0].metadata[16:32] + struct.pack("<II", 2, first.batch.num_rows)
+        rest = packets[0].metadata[16:32] + struct.pack("<II", 2, 0)
         rest += b"".join(packet.metadata[40:] for packet in packets)
         digest = xxh3_64(rest, places_checksum(first.batch))
-        with pytest.raises(ProtocolError, match="2 messages of a packet bring"):
+        with pytest.raises(ProtocolError, match="a record batch and 2 messages"):
             TWO.decode(1, packets[0].metadata[:8] + struct.pack("<Q", digest) + rest, first.batch)
 
 
@@ -441,7 +481,7 @@ def test_rows_of_a_snapshot_are_not_made_of_nonsense() -> None:
 @given(BRINGING, st.data())
 def test_no_written_over_packet_gets_by(envelope: Envelope, data: st.DataObject) -> None:
     """Whatever is written over a packet, and sealed again as if it had been meant, is refused or a message that can be."""
-    packet = ONE.encode(2, [envelope])[0]
+    packet = unpacked(envelope)
     metadata = bytearray(packet.metadata)
     for _ in range(data.draw(st.integers(1, 4))):
         metadata[data.draw(st.integers(16, len(metadata) - 1))] = data.draw(st.integers(0, 255))
@@ -452,7 +492,7 @@ def test_no_written_over_packet_gets_by(envelope: Envelope, data: st.DataObject)
         return
     assert found.batch is not None
     assert found.batch.equals(packet.batch)
-    assert ONE.encode(2, [found])[0].metadata == bytes(metadata)
+    assert unpacked(found).metadata == bytes(metadata)
 
 
 @settings(deadline=None, max_examples=100)

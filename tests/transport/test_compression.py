@@ -20,15 +20,13 @@ from marble.runtime.metrics import Metrics
 from marble.transport.link.message_codec import MessageCodec
 from marble.transport.link.options import TransportOptions
 from marble.transport.port.flight import FlightTransport
-from marble.transport.wire.codec import Codec, Envelope, Packet
+from marble.transport.wire.codec import COMPRESSED_BYTES_MIN, Codec, Envelope, Packet
 from marble.transport.wire.compression import (
-    _BYTES_MIN,
     CODECS,
     Compression,
     Compressor,
     decompress,
     unwrap,
-    wrap,
 )
 from marble.types import EntryKind
 from tests.reference.noise import noise
@@ -82,7 +80,7 @@ def test_what_pays_is_compressed_and_what_does_not_is_not() -> None:
         assert chosen(compressor(codec.name.lower()), NOISE) is Compression.NONE
 
 
-@pytest.mark.parametrize("size", [_BYTES_MIN, (64 << 10) - 1, 64 << 10, (64 << 10) + 1])
+@pytest.mark.parametrize("size", [COMPRESSED_BYTES_MIN, (64 << 10) - 1, 64 << 10, (64 << 10) + 1])
 def test_payloads_of_any_size_are_looked_at(size: int) -> None:
     body = TEXT.slice(0, size)
     codec, compressed = compressor(link_mib_s=1.0).compress(body)
@@ -147,7 +145,7 @@ def append(payload: bytes) -> Envelope:
 def wrapped(mode: str = "lz4") -> tuple[Envelope, Packet]:
     sent = append(TEXT.to_pybytes()[: TEXT.size // 64 * 64])
     (packet,) = ONE.encode(2, [sent])
-    return sent, wrap(packet, compressor(mode))
+    return sent, compressor(mode).wrap(*packet)
 
 
 @pytest.mark.parametrize("mode", ["lz4", "zstd"])
@@ -169,7 +167,7 @@ def test_entries_are_the_same_after_it(mode: str) -> None:
 def test_small_and_incompressible_entries_stay_as_they_are() -> None:
     for payload in (bytes(64), NOISE.to_pybytes()):
         (packet,) = ONE.encode(2, [append(payload)])
-        assert wrap(packet, compressor("lz4")) is packet
+        assert compressor("lz4").wrap(*packet) == packet
         assert unwrap(*packet, 1 << 20) == packet
 
 
@@ -224,8 +222,9 @@ def stack() -> Iterator[contextlib.ExitStack]:
         yield made
 
 
+@pytest.mark.parametrize("size", [COMPRESSED_BYTES_MIN, TEXT.size // 64 * 64])
 @pytest.mark.parametrize("mode", ["lz4", "zstd", "off"])
-def test_peers_unpack_what_was_compressed(stack: contextlib.ExitStack, mode: str) -> None:
+def test_peers_unpack_what_was_compressed(stack: contextlib.ExitStack, mode: str, size: int) -> None:
     got: queue.SimpleQueue[list[Envelope]] = queue.SimpleQueue()
     one = FlightTransport("127.0.0.1:0", "c", 1, options=TransportOptions(compression=mode))
     two = FlightTransport("127.0.0.1:0", "c", 2)
@@ -233,11 +232,12 @@ def test_peers_unpack_what_was_compressed(stack: contextlib.ExitStack, mode: str
         stack.callback(transport.stop, 5.0)
         transport.start(got.put)
     one.connect_to_peer(2, two.endpoint, timeout_s=DEADLINE_S)
-    sent = append(TEXT.to_pybytes()[: TEXT.size // 64 * 64])
+    sent = append(TEXT.to_pybytes()[:size])
     assert one.send(2, [sent])
     batch = got.get(timeout=DEADLINE_S)[0].batch
     assert batch is not None
     assert batch.equals(sent.batch)
+    assert (one.metrics.total("transport_bytes_before_compression") > 0) == (mode != "off")
     one.send_message(2, TEXT)
     message = two.receive_message(DEADLINE_S)
     assert message is not None

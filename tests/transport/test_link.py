@@ -21,11 +21,11 @@ from marble.runtime.metrics import Metrics
 from marble.transport.link.handshake import Handshake
 from marble.transport.link.link import Link
 from marble.transport.link.options import TransportOptions
-from marble.transport.link.raft_queue import TAKEN_BYTES_MAX
 from marble.transport.link.stream_writer import LinkContext
 from marble.transport.port.flight import FlightTransport
 from marble.transport.security.files import PLAIN
-from marble.transport.wire.codec import Codec, Envelope, Lane, Packet
+from marble.transport.wire.codec import Codec, Envelope, Packet
+from marble.transport.wire.compression import Compressor
 from marble.types import EntryKind
 
 DEADLINE_S = 30.0
@@ -230,59 +230,6 @@ def test_queue_is_bounded_by_messages_and_by_bytes() -> None:
     assert link.send([append(101, rows=20)])
 
 
-def test_what_waits_already_is_not_queued_again() -> None:
-    """A leader repeats its question with each heartbeat that is answered; on a slow line it would send nothing else any more."""
-    metrics = Metrics()
-    link, _ = link_to("127.0.0.1:1", TransportOptions(queue_bytes_max=10_000), metrics)
-    for _ in range(100):
-        assert link.send([append(1, bytes_=4_096)])
-    assert link.queued_bytes(Lane.LOG) < 5_000
-    assert link.send([append(2, bytes_=4_096)])
-    assert link.queued_bytes(Lane.LOG) > 8_000
-    # Once it was taken it may have been lost.
-    load = link._queues[Lane.LOG]
-    load.put([append(3)])
-    assert load.take(0.0)
-    load.written(0.0)
-    before = load.queued_bytes
-    assert load.put([append(3)])
-    assert load.queued_bytes > before
-    assert metrics.total("transport_messages_dropped") == 0
-
-
-def test_entries_that_wait_behind_one_that_was_dropped_are_dropped_too() -> None:
-    """The core sends all of them again."""
-    metrics = Metrics()
-    link, _ = link_to("127.0.0.1:1", TransportOptions(queue_bytes_max=10_000), metrics)
-    assert link.send([append(1, bytes_=4_096)])
-    assert link.send([append(2, bytes_=4_096)])
-    assert not link.send([append(3, bytes_=4_096)])
-    assert link.queued_bytes(Lane.LOG) == 0
-    assert metrics.total("transport_messages_dropped") == 3
-    load = link._queues[Lane.LOG]
-    assert not load.take(0.0)
-    assert link.send([append(1, bytes_=4_096)])
-    assert load.take(0.0)
-
-
-@pytest.mark.parametrize("together", [False, True])
-def test_little_is_taken_at_once(together: bool) -> None:
-    """However much the core sends at once: what is taken cannot be dropped when the core begins anew."""
-    link, _ = link_to("127.0.0.1:1", TransportOptions(), Metrics())
-    load = link._queues[Lane.LOG]
-    appends = [append(number, bytes_=TAKEN_BYTES_MAX // 2) for number in range(1, 9)]
-    for sent in [appends] if together else [[each] for each in appends]:
-        assert load.put(sent)
-    taken = 0
-    while load.queued_bytes:
-        assert load.take(0.0)
-        before = load.queued_bytes
-        load.written(0.0)
-        assert before - load.queued_bytes <= 2 * TAKEN_BYTES_MAX
-        taken += 1
-    assert taken == 4
-
-
 def test_nothing_is_queued_for_a_peer_that_is_away() -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
@@ -377,18 +324,9 @@ def test_streams_for_entries_are_opened_when_needed_and_closed_when_idle() -> No
     pair.stop()
 
 
-def test_error_of_our_own_is_reported() -> None:
-    one = FlightTransport("127.0.0.1:0", "c", 1, options=QUICK)
-    two = FlightTransport("127.0.0.1:0", "c", 2, options=QUICK)
-    failures: queue.SimpleQueue[BaseException] = queue.SimpleQueue()
-    two.set_peers({1: one.endpoint})
-    two.start(Inbox())
-    one.set_peers({2: two.endpoint})
-    one.start(Inbox(), failed=failures.put)
-    one.send(2, [heartbeat(1, to=3)])
-    assert "not for the stream to 2" in str(failures.get(timeout=DEADLINE_S))
-    assert one.stop(5.0)
-    assert two.stop(5.0)
+def test_a_message_for_another_node_is_our_fault(pair: Pair) -> None:
+    with pytest.raises(InvariantError, match="not for the stream to 2"):
+        pair.one.send(2, [heartbeat(1, to=3)])
 
 
 @pytest.mark.parametrize("wrong", [{"queue_bytes_max": 0}, {"backoff_min_s": 2.0}, {"idle_check_s": -1.0}])
@@ -406,10 +344,10 @@ def test_packets_that_cannot_be_made_are_no_fault_of_the_stream(monkeypatch: pyt
         one.set_peers({2: two.endpoint})
         wait_until(lambda: one.connected(2))
 
-        def encode(*_: object) -> list[Packet]:
+        def wrap(*_: object) -> Packet:
             raise pa.ArrowIndexError("beyond the end")
 
-        monkeypatch.setattr(one._codec, "encode", encode)
+        monkeypatch.setattr(Compressor, "wrap", wrap)
         one.send(2, [heartbeat(1)])
         failure = failures.get(timeout=DEADLINE_S)
         assert isinstance(failure, InvariantError)

@@ -1,21 +1,30 @@
-"""Appends that have gathered: merged they say what they said one by one."""
+"""The peer queue merges consecutive appends, which then say what they said one by one."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 import pyarrow as pa
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from transport.test_peer_queue import Stream
 
 from marble._core.raft import Proposal, build_entries, concat_entries, entry_span
 from marble._core.replication import EntrySpan
 from marble.config.members import encode_members
 from marble.raft.messages import Message, MessageKind
-from marble.transport.link.merging import MERGED_BYTES_MAX, merge_appends
-from marble.transport.wire.codec import Codec, Envelope
+from marble.transport.wire.codec import Envelope
 from marble.types import EntryKind, Members
 
-ONE, TWO = Codec("c", 1, 1 << 30), Codec("c", 2, 1 << 30)
+MERGED_BYTES_MAX = 1 << 20
+
+
+def merge_appends(envelopes: list[Envelope]) -> list[Envelope]:
+    """What the follower receives if they are queued together."""
+    stream = Stream()
+    assert stream.put(*envelopes)
+    return stream.drain()
 
 
 def append(
@@ -43,24 +52,19 @@ def test_appends_that_follow_on_one_another_become_one() -> None:
     assert got.batch.equals(concat_entries([each.batch for each in sent if each.batch is not None]))
     assert got.message.entries == entry_span(got.batch)
     assert (got.message.log_index, got.message.log_term, got.message.commit) == (4, 1, 5)
-    # It is a message like any other.
-    (packet,) = ONE.encode(2, [got])
-    assert TWO.decode(1, *packet)[0].message == got.message
 
 
 @pytest.mark.parametrize(
     "second",
     [
         append(7, 1),
-        append(5, 1),
-        append(4, 2),
-        append(6, 1, term=2),
-        append(6, 1, term=2, log_term=2),
+        append(6, 1, log_term=0),
+        Envelope(0, replace(append(6, 0).message, context=1)),
         append(6, 1, group=1),
         append(6, 1, size=MERGED_BYTES_MAX),
         beat(7),
     ],
-    ids=["gap", "overlap", "again", "later term", "other entry before", "other group", "large", "other kind"],
+    ids=["gap", "other entry before", "wants no response", "other group", "large", "other kind"],
 )
 def test_others_stay_apart(second: Envelope) -> None:
     first = append(4, 2)
@@ -85,25 +89,18 @@ def test_changes_of_the_membership_are_still_named() -> None:
     change = Envelope(0, Message(MessageKind.APPEND_ENTRIES, 1, 2, 1, 1, 1, 0, span, changes=(2,)), batch)
     (got,) = merge_appends([append(0, 1, log_term=0), change, append(2, 1)])
     assert got.message.changes == (2,)
-    (packet,) = ONE.encode(2, [got])
-    assert TWO.decode(1, *packet)[0].message == got.message
 
 
 @settings(deadline=None)
-@given(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 3), st.booleans(), st.booleans()), max_size=30))
-def test_a_follower_ends_with_the_same_entries_and_commits(steps: list[tuple[int, int, bool, bool]]) -> None:
-    """Appends of several groups, each from where the last one ended, or one that starts anew, and terms that rise."""
-    places = {group: [0, 0, 1] for group in range(3)}
+@given(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 3), st.booleans()), max_size=30))
+def test_a_follower_ends_with_the_same_entries_and_commits(steps: list[tuple[int, int, bool]]) -> None:
+    """Appends of several groups, each from where the last one ended, or after a gap."""
+    ends = dict.fromkeys(range(3), 0)
     sent = []
-    for group, rows, anew, rise in steps:
-        place = places[group]
-        if anew:
-            place[:2] = 0, 0
-        place[2] += rise
-        before, log_term, term = place
-        sent.append(append(before, rows, log_term=log_term, term=term, group=group, commit=before))
-        if rows:
-            place[:2] = before + rows, term
+    for group, rows, gap in steps:
+        before = ends[group] + gap
+        sent.append(append(before, rows, log_term=min(before, 1), group=group, commit=before))
+        ends[group] = before + rows
     merged = merge_appends(sent)
     assert len(merged) <= len(sent)
     assert replay(merged) == replay(sent)

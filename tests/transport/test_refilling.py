@@ -6,24 +6,27 @@ acknowledgement, or a commit index, arrives that says more, or less, than what t
 
 from __future__ import annotations
 
+import functools
 import random
 from collections import deque
 from collections.abc import Iterable
 
+import pyarrow as pa
 import pytest
 from hand_clock import HandClock
 from raft.driven import Raft
 
+from marble._core.raft import Proposal, build_entries
 from marble._core.replication import EntrySpan, TermIndex
 from marble.config import RaftClusterConfig
 from marble.node.options import options_of
 from marble.raft.config import MemoryStorage, RaftConfig
 from marble.raft.messages import Message, MessageKind
 from marble.runtime.metrics import Metrics
+from marble.transport.link.link import raft_queue
 from marble.transport.link.options import TransportOptions
-from marble.transport.link.raft_queue import RaftQueue
-from marble.transport.wire.codec import Codec, Envelope, Lane
-from marble.types import HardState, Members, Role
+from marble.transport.wire.codec import Codec, Envelope, to_wire
+from marble.types import EntryKind, HardState, Members, Role
 
 MIB = 1 << 20
 LEADER, FOLLOWER, VOTER = 1, 2, 3
@@ -38,6 +41,25 @@ UNDER_WAY = 32
 
 
 OPTIONS = options_of(RaftClusterConfig("c", ["127.0.0.1:1"]), 1, {}, priority=0, join=False)
+
+
+ONE, TWO = Codec("c", LEADER, 64 * MIB), Codec("c", FOLLOWER, 64 * MIB)
+
+
+@functools.cache
+def proposal(nbytes: int) -> Proposal:
+    return Proposal(EntryKind.WRITE, 1, pa.py_buffer(bytes(nbytes))) if nbytes else Proposal(EntryKind.NOOP)
+
+
+def with_rows(append: Message) -> Envelope:
+    if not (span := append.entries):
+        return Envelope(0, append)
+    return Envelope(0, append, build_entries(0, span.first, append.term, map(proposal, span.sizes())))
+
+
+def size_of(append: Message) -> int:
+    assert append.entries is not None
+    return 64 + append.entries.bytes
 
 
 def core(node: int) -> Raft:
@@ -82,9 +104,9 @@ class Scene:
 
     def open(self) -> None:
         """A way with nothing on it."""
-        options = TransportOptions(silent_quick_s=1.0)
-        self.load = RaftQueue(FOLLOWER, Lane.LOG, Codec("c", LEADER, 64 * MIB), options, self.clock, self.metrics)
-        self.line: deque[Envelope] = deque()
+        options = TransportOptions(silent_quick_s=1.0, compression="off")
+        self.load = raft_queue(FOLLOWER, ONE, options, self.clock, self.metrics)
+        self.line: deque[Message] = deque()
         self.credit = 0.0
         self.writing = self.silent = False
 
@@ -95,14 +117,14 @@ class Scene:
         at = self.now
         for _ in range(self.random.randrange(len(self.line) + 1)):
             at += self.random.randrange(15)
-            self.straggling.append((at, self.line.popleft().message))
+            self.straggling.append((at, self.line.popleft()))
         self.open()
         if self.random.randrange(2):
             last, term = self.leader.last_index, self.leader.term
             stale = Message(
                 MessageKind.APPEND_ENTRIES, LEADER, FOLLOWER, term, last, term, entries=EntrySpan.of(last + 1, [])
             )
-            self.load.put([Envelope(0, stale)])
+            self.put([stale])
             self.carry()
         (self.leader.report_way_lost if self.another else self.leader.report_unreachable)(FOLLOWER)
 
@@ -124,11 +146,14 @@ class Scene:
         appends = []
         for message in messages:
             if message.kind is MessageKind.APPEND_ENTRIES:
-                appends.append(Envelope(0, message))
+                appends.append(message)
             else:
                 self.later.append((self.now + ROUND_TRIP_STEPS // 2, message))
-        if appends and not self.load.put(appends):
+        if appends and not self.put(appends):
             self.leader.report_unreachable(FOLLOWER)
+
+    def put(self, appends: list[Message]) -> bool:
+        return self.load.put([to_wire(LEADER, FOLLOWER, with_rows(append)) for append in appends])
 
     def step(self) -> None:
         self.now += 1
@@ -155,24 +180,24 @@ class Scene:
             self.write()
             if not self.line:
                 self.credit = 0.0
-            if not self.line or self.line[0].nbytes > self.credit:
+            if not self.line or size_of(self.line[0]) > self.credit:
                 return
             arrived = self.line.popleft()
-            self.credit -= arrived.nbytes
-            self.carried_bytes += arrived.nbytes
-            self.follower.step(arrived.message)
+            self.credit -= size_of(arrived)
+            self.carried_bytes += size_of(arrived)
+            self.follower.step(arrived)
             self.run_cores()
 
     def write(self) -> None:
         """Take what there is room for. What is being written counts as queued until the buffers have all of it."""
         while True:
-            if self.writing and sum(each.nbytes for each in self.line) <= BUFFERS_BYTES:
+            if self.writing and sum(map(size_of, self.line)) <= BUFFERS_BYTES:
                 self.load.written(0.0)
                 self.writing = False
-            if self.writing or self.load.empty:
+            if self.writing or not self.load.queued_bytes:
                 return
             if self.load.take(0.0):
-                self.line.extend(self.load._unsent)
+                self.line.extend(each.message for packet in self.load.packets() for each in TWO.decode(LEADER, *packet))
                 self.writing = True
 
     def committed(self) -> int:
@@ -231,7 +256,7 @@ def test_a_follower_that_lags_by_more_than_a_window(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(6))
 def test_small_writes_go_on_after_a_round_trip(seed: int) -> None:
     """Whenever in the interval of heartbeats the way is left: the core asks at once, on the other one."""
-    scene = Scene(seed, under_way=1, entry_bytes=100)
+    scene = Scene(seed, under_way=1, entry_bytes=128)
     scene.run(2.0 + 0.03 * seed)
     scene.silent = True
     scene.run(0.15)

@@ -114,7 +114,7 @@ cdef extern from "node/mailbox.hpp" namespace "marble" nogil:
 
 
 cdef extern from "node/peer_channel.hpp" namespace "marble" nogil:
-    const uint8_t kReject, kHasRows
+    const uint8_t kReject
 
     cdef struct Route:
         uint64_t cluster
@@ -130,10 +130,37 @@ cdef extern from "node/peer_channel.hpp" namespace "marble" nogil:
         WireMessage head
         EntriesRef rows
 
+    cdef cppclass PeerPacket:
+        shared_ptr[CBuffer] metadata
+        shared_ptr[CRecordBatch] batch
+
+    cdef struct QueueLimits:
+        int64_t bytes_max
+        size_t messages_max
+        double in_flight_s
+
+    cdef cppclass PeerQueue:
+        PeerQueue(QueueLimits limits)
+        cbool Put(const vector[PeerMessage]& messages, double now)
+        size_t DropAll()
+        void Open()
+        void Close(cbool for_good)
+        void Wake()
+        cbool empty()
+        int64_t bytes()
+        size_t TakeDropped()
+        void Wait(double timeout_s)
+        cbool Take()
+        const vector[PeerMessage]& taken() const
+        int64_t taken_bytes()
+        CResult[vector[PeerPacket]] Packets(const Route& route, int64_t batch_bytes_min)
+        void Written(double now)
+        void Release()
+
     cdef cppclass PeerChannel:
         cbool broken()
         void Break()
-        void Enqueue(PeerMessage message)
+        void Enqueue(const PeerMessage& message)
         void Flush()
         void BreakIfStuck()
 
@@ -142,11 +169,11 @@ cdef extern from "node/peer_channel.hpp" namespace "marble" nogil:
         void End()
 
     shared_ptr[CStreamWriter] MetadataWriterOf(const shared_ptr[CRecordBatchWriter]& writer)
-    CResult[shared_ptr[CBuffer]] EncodePacket(const Route& route, const WireMessage& message, const Entries* entries)
+    CResult[vector[PeerPacket]] EncodePackets(const Route& route, const vector[PeerMessage]& messages, int64_t batch_bytes_min)
+    CResult[vector[PeerMessage]] DecodePacket(const Route& route, const shared_ptr[CBuffer]& metadata, const CRecordBatch* batch,
+                                              int64_t entry_bytes_max)
     CStatus ReadPeerMessages(CStreamReader* reader, const Route& route, int64_t entry_bytes_max,
                              vector[PeerMessage]* messages, cbool* is_open)
-    vector[shared_ptr[CBuffer]] SplitPackets(const shared_ptr[CBuffer]& message)
-    CResult[shared_ptr[CBuffer]] JoinPackets(const vector[shared_ptr[CBuffer]]& packets)
 
 
 ctypedef shared_ptr[PeerChannel] ChannelRef

@@ -48,7 +48,7 @@ cdef void enqueue(Replicator self, ChannelRef channel, const RaftMessage& messag
     )
     if message.count:
         out.rows = self.buffer.read(message.log_index + 1, message.log_index + 1 + message.count)
-    channel.get().Enqueue(move(out))
+    channel.get().Enqueue(out)
     self.host.count_messages(message.peer, 1, 0)
     if find(used.begin(), used.end(), channel) == used.end():
         used.push_back(channel)

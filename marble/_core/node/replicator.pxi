@@ -421,7 +421,7 @@ cdef bint describe_entries(const PeerMessage& message, NewEntries* entries) noex
     entries.first, entries.payloads = head.log_index + 1, <void*>&message.rows
     if rows == NULL:
         return head.flags & ~kReject == 0
-    if head.kind != APPEND_ENTRIES or head.flags & ~kHasRows or rows.group[0] != head.group:
+    if head.kind != APPEND_ENTRIES or head.flags or rows.group[0] != head.group:
         return False
     if rows.index[0] != entries.first or not head.log_term <= rows.term[0] <= rows.term[rows.rows - 1] <= head.term:
         return False

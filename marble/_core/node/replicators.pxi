@@ -17,12 +17,10 @@ cdef size_t SAMPLES_MAX = 16384
 cdef cppclass PythonChannel(PeerChannel):
     ObjectRef send
 
-    cbool Write(const vector[PeerMessage]& messages) noexcept with gil:
+    cbool Write(const PeerQueue& queue) noexcept with gil:
         cdef size_t k
-        for k in range(messages.size()):
-            head = messages[k].head
-            rows = None if messages[k].rows.get() == NULL else wrap_batch(messages[k].rows.get().Batch())
-            (<object>ObjectOf(this.send))(head, rows)
+        for k in range(queue.taken().size()):
+            (<object>ObjectOf(this.send))(*python_message(queue.taken()[k]))
         return True
 
 
@@ -207,14 +205,13 @@ cdef class Replicators:
                     others = self.receive(peer, messages, channel, True)
                     if not others.empty():
                         with gil:
-                            self.owner.receive(peer, [packet_of(inbound, messages[k]) for k in others])
+                            self.owner.receive(peer, [python_message(messages[k]) for k in others])
         finally:
             with nogil:
                 stream.End()
                 if opened_here:
                     self.channel_ended(number)
-        if not status.ok():
-            raise ProtocolError(status.message().decode("utf-8", "replace"))
+        raise_protocol_error(status)
 
     def break_stuck(self):
         with nogil, self.lock:
@@ -281,24 +278,3 @@ cdef Groups groups_of(replicators) except *:
     for replicator in replicators:
         groups.push_back(pointer_to(replicator))
     return groups
-
-
-cdef tuple packet_of(const Route& route, const PeerMessage& message):
-    """A message in the form that `marble.transport.wire.codec.Codec.decode` takes."""
-    cdef CResult[shared_ptr[CBuffer]] packet = EncodePacket(route, message.head, message.rows.get())
-    raise_status(packet.status())
-    rows = None if message.rows.get() == NULL else wrap_batch(message.rows.get().Batch())
-    return wrap_buffer(packet.ValueOrDie()).to_pybytes(), rows
-
-
-def join_packets(packets):
-    cdef vector[shared_ptr[CBuffer]] values
-    for packet in packets:
-        values.push_back(unwrap_buffer(packet).ValueOrDie())
-    cdef CResult[shared_ptr[CBuffer]] joined = JoinPackets(values)
-    raise_status(joined.status())
-    return wrap_buffer(joined.ValueOrDie())
-
-
-def split_packets(message):
-    return [wrap_buffer(packet) for packet in SplitPackets(unwrap_buffer(message).ValueOrDie())]

@@ -13,14 +13,20 @@
 
 namespace marble {
 
-// `entries` behind the `front_bytes` bytes at `front`.
-inline Result<std::shared_ptr<Buffer>> PackEntries(const void* front, int64_t front_bytes, const Entries& entries) {
+inline int64_t PackedSize(const Entries& entries) { return EntryPlaces(entries.rows).end() + entries.payload_bytes(); }
+
+// `space` has `PackedSize` bytes, at any address.
+inline void PackEntriesAt(const Entries& entries, uint8_t* space) {
   const EntryPlaces places(entries.rows);
-  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> packed, arrow::AllocateBuffer(front_bytes + places.end() + entries.payload_bytes()));
-  uint8_t* const space = packed->mutable_data() + front_bytes;
-  std::copy_n(static_cast<const uint8_t*>(front), front_bytes, packed->mutable_data());
   std::memset(space, 0, static_cast<size_t>(places.end()));
   CopyEntries(entries, places, space, 0, 0);
+}
+
+// `entries` behind the `front_bytes` bytes at `front`.
+inline Result<std::shared_ptr<Buffer>> PackEntries(const void* front, int64_t front_bytes, const Entries& entries) {
+  ARROW_ASSIGN_OR_RAISE(std::shared_ptr<Buffer> packed, arrow::AllocateBuffer(front_bytes + PackedSize(entries)));
+  std::copy_n(static_cast<const uint8_t*>(front), front_bytes, packed->mutable_data());
+  PackEntriesAt(entries, packed->mutable_data() + front_bytes);
   return packed;
 }
 

@@ -27,7 +27,7 @@ class SendQueue(Protocol):
         ...
 
     def take(self, timeout_s: float) -> bool:
-        """Gather what is to be written next, unless something taken before is not written yet; whether there is anything."""
+        """Take what is to be written next, beginning with what was taken before and not written; whether there is anything."""
         ...
 
     def packets(self) -> Iterable[Packet]:

@@ -1,7 +1,7 @@
 """From this node to one peer: a few streams, so that nothing small and urgent waits behind anything large.
 
 Rule 1: whoever sends never waits. What cannot be queued is dropped and the caller is told; Raft tolerates loss.
-Rule 2: what waits for each lane, and what of it is of no use any more, is its queue's to say (`marble.transport.link.raft_queue`).
+Rule 2: the native queue of each lane bounds, supersedes, merges and encodes Raft's messages (``_core/node/peer_queue.hpp``).
 
 Each lane is a `StreamWriter` with a stream and a connection of its own:
 
@@ -13,7 +13,6 @@ Each lane is a `StreamWriter` with a stream and a connection of its own:
 - PARTS: of large packets of LOG and MESSAGES, where there are several ways to the peer (`marble.transport.link.striping`).
 
 Invariants:
-- What counts as queued is what was accepted and neither written nor dropped.
 - Messages may be lost, and when a stream breaks the last ones may arrive twice, but each lane keeps their order. Between lanes
   there is no order, which Raft does not need: a heartbeat's commit index is never above what the follower is known to hold.
 """
@@ -29,20 +28,24 @@ from typing import Any, Final
 import pyarrow as pa
 
 from marble._core.net import MESSAGE_SCHEMA
+from marble._core.node import LinkQueue
 from marble._core.raft import ENTRY_SCHEMA
 from marble.raft.messages import MessageKind
+from marble.runtime.env import Clock
 from marble.runtime.logs import fields
+from marble.runtime.metrics import Metrics
 from marble.runtime.threads import alarm
 from marble.transport.link.interfaces import SendQueue, StreamHooks
 from marble.transport.link.keepalive import Keepalive
 from marble.transport.link.message_codec import MessageCodec
 from marble.transport.link.message_queue import MessageQueue
+from marble.transport.link.options import TransportOptions
 from marble.transport.link.peer_stream import FlightStream
-from marble.transport.link.raft_queue import RaftQueue
 from marble.transport.link.stream_writer import LinkContext, StreamWriter
 from marble.transport.link.striped_stream import PartsQueue, StripedStreamHooks
 from marble.transport.link.striping import Striper
-from marble.transport.wire.codec import Codec, Envelope, Lane
+from marble.transport.wire.codec import COMPRESSED_BYTES_MIN, Codec, Envelope, Lane, Packet, to_wire
+from marble.transport.wire.compression import Compressor
 
 _log = logging.getLogger("marble.transport")
 _LANES: Final = {MessageKind.APPEND_ENTRIES: Lane.LOG, MessageKind.SNAPSHOT_PIECE: Lane.BULK}
@@ -51,6 +54,21 @@ _LANES: Final = {MessageKind.APPEND_ENTRIES: Lane.LOG, MessageKind.SNAPSHOT_PIEC
 def lane_of(envelope: Envelope) -> Lane:
     """On which stream it goes."""
     return _LANES.get(envelope.message.kind, Lane.CONTROL)
+
+
+def raft_queue(peer: int, codec: Codec, options: TransportOptions, clock: Clock, metrics: Metrics) -> LinkQueue[Packet]:
+    """A queue for the Raft messages of one lane."""
+    return LinkQueue(
+        codec.route_to(peer),
+        Compressor(options.compression, clock, metrics),
+        clock,
+        metrics.counter("transport_messages_sent", peer=peer),
+        metrics.counter("transport_messages_dropped", peer=peer),
+        batch_bytes_min=COMPRESSED_BYTES_MIN,
+        bytes_max=options.queue_bytes_max,
+        messages_max=options.queue_messages_max,
+        in_flight_s=options.silent_quick_s,
+    )
 
 
 NEAR_S: Final = 0.005
@@ -86,6 +104,7 @@ class Link:
         self.peer = peer
         self.endpoint = endpoint
         several = striper is not None
+        self._node = codec.node_id
         self._context = context
         self._clock = context.clock
         self._options = context.options
@@ -96,7 +115,7 @@ class Link:
         self._started = False
         self._warned = False
         queues = {
-            lane: RaftQueue(peer, lane, codec, context.options, context.clock, context.metrics)
+            lane: raft_queue(peer, codec, context.options, context.clock, context.metrics)
             for lane in (Lane.CONTROL, Lane.LOG, Lane.BULK)
         }
         self._queues = queues
@@ -242,7 +261,7 @@ class Link:
         self._started = True
         self._control.start()
         for lane, queue in self._queues.items():
-            if not queue.empty:
+            if queue.queued_bytes:
                 self._writers[lane].start()
 
     def send(self, envelopes: Sequence[Envelope]) -> bool:
@@ -259,7 +278,7 @@ class Link:
         return queued
 
     def _put(self, lane: Lane, envelopes: Sequence[Envelope]) -> bool:
-        if not self._queues[lane].put(envelopes):
+        if not self._queues[lane].put([to_wire(self._node, self.peer, each) for each in envelopes]):
             return False
         if self._started:
             # The first message starts the thread of its lane.
@@ -268,7 +287,7 @@ class Link:
 
     def give_entries_up(self) -> None:
         """Entries go another way, where all that were sent here are sent again: what waits, or is being written, is not sent any more."""
-        self._queues[Lane.LOG].drop_waiting()
+        self._queues[Lane.LOG].drop_all()
         self._writers[Lane.LOG].break_off("it does not answer, and entries go another way")
 
     def send_message(self, data: bytes | pa.Buffer) -> bool:

@@ -1,17 +1,10 @@
-"""Messages between nodes as bytes. The layout is documented to the byte in ``docs/reference/peer-protocol.md``.
+"""Hellos, and the conversion between Raft's messages and those of the native packet codec (``_core/node/packet.hpp``).
 
-A packet is what one Flight chunk carries: ``app_metadata`` (a header and fixed-size message structs, little-endian)
-and, if one of the messages brings rows, those as the chunk's record batch: entries, or the row of a snapshot.
+``docs/reference/peer-protocol.md`` has the bytes. The native codec checks framing, rows and checksums. This module checks
+that a message's fields and rows fit its kind. Any fault is a `ProtocolError`, raised before any of the packet is used.
 
-Rule 1: nothing that arrives is trusted. What is wrong in any way is a `ProtocolError`, raised before any of it is used.
-
-Invariants:
-- At most one message of a packet brings rows, and it brings all rows of the packet's batch.
-- APPEND_ENTRIES brings its entries, INSTALL_SNAPSHOT and SNAPSHOT_PIECE one row (`marble.transport.wire.snapshot_rows`; a
-  piece that is refused, none), PROPOSAL one entry, and no other kind brings any.
-- The order of messages is kept, within a packet and from packet to packet.
-- The header's checksum covers every byte of the metadata and the index, term, time and checksum of every row; the
-  row's checksum covers the rest of the row. So no flipped bit goes unnoticed.
+Invariant: APPEND_ENTRIES has its entries as rows. INSTALL_SNAPSHOT, PROPOSAL and a SNAPSHOT_PIECE that is not rejected
+have one row (`marble.transport.wire.snapshot_rows`). No other message has any.
 """
 
 from __future__ import annotations
@@ -19,24 +12,21 @@ from __future__ import annotations
 import enum
 import struct
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import pyarrow as pa
 
-from marble._core.raft import (
-    admit_entries,
-    entry_span,
-    group_of_entries,
-    membership_changes,
-    payload_at,
-    places_checksum,
-)
+from marble._core.node import decode_packet, encode_packets
+from marble._core.raft import entry_span, group_of_entries, membership_changes
 from marble._core.replication import EntrySpan
 from marble._core.rows import xxh3_64
 from marble.errors import InvariantError, ProtocolError, UsageError
 from marble.raft.messages import Message, MessageKind
 from marble.transport.wire.snapshot_rows import DESCRIPTION, offer_of, piece_of
 from marble.types import NO_NODE, NODE_ID_MAX, Members, Position
+
+if TYPE_CHECKING:
+    from marble._core.node import MessageHead, PeerMessage, Route
 
 NO_PEER_OF: Final = "cannot be the id of a peer of node"
 """Stands in the refusal that a node gets from itself."""
@@ -52,27 +42,22 @@ PROTOCOL_VERSION: Final = 1
 
 CLUSTER_ID_BYTES_MAX: Final = 255
 ENDPOINT_BYTES_MAX: Final = 512
-MESSAGES_PER_PACKET_MAX: Final = 4096
-"""Bounds the metadata of a packet to about 224 KiB."""
 
-_HEADER: Final = struct.Struct("<4sHHQQIIII")
-"""magic, version, zero, checksum; cluster, sender, to, messages, rows. The checksum covers what follows it."""
+COMPRESSED_BYTES_MIN: Final = 16 << 10
+"""Smaller payloads are not worth compressing. Only record batches are compressed, so a link packs only smaller entries."""
+
 _COVERED: Final = 16
-_MESSAGE: Final = struct.Struct("<IBBHQQQQQQ")
-"""group, kind, flags, priority, term, log_index, log_term, commit, reject_hint, context."""
+"""The checksum of a hello covers what follows this offset."""
 _HELLO: Final = struct.Struct("<4sHHQIIQIHHH")
 """magic, version, founders, checksum; sender, to, incarnation, flags, lane, lengths of cluster id and sender's endpoint: UTF-8,
 which follow."""
 _FOUNDER: Final = struct.Struct("<IQ")
 """node, incarnation: behind those."""
-_PACKET_MAGIC: Final = b"MBLP"
 _HELLO_MAGIC: Final = b"MBLH"
 _REJECT: Final = 1
-_ROWS: Final = 2
 _KINDS: Final = {int(kind): kind for kind in MessageKind}
 _SNAPSHOTS: Final = frozenset({MessageKind.INSTALL_SNAPSHOT, MessageKind.SNAPSHOT_PIECE})
 _OF_ENTRIES: Final = frozenset({MessageKind.APPEND_ENTRIES, MessageKind.PROPOSAL})
-MESSAGE_BYTES: Final = _MESSAGE.size
 
 
 class Lane(enum.IntEnum):
@@ -96,13 +81,6 @@ class Envelope(NamedTuple):
     group: int
     message: Message
     batch: pa.RecordBatch | None = None
-
-    @property
-    def nbytes(self) -> int:
-        """Bytes that count against the limits of a queue."""
-        if self.message.entries is not None:
-            return MESSAGE_BYTES + self.message.entries.bytes
-        return MESSAGE_BYTES + (0 if self.batch is None else payload_at(self.batch, 0).size)
 
 
 class Hello(NamedTuple):
@@ -204,124 +182,85 @@ class Codec:
         endpoint, founders = place.decode(errors="replace"), tuple(_FOUNDER.iter_unpack(tail[end:]))
         return Hello(sender, endpoint, incarnation, _LANES[lane], flags, to == NO_NODE, founders)
 
-    def encode(self, to: int, envelopes: Sequence[Envelope]) -> list[Packet]:
-        """Pack `envelopes`, all from this node to `to`, in order. None at all give one packet without messages."""
-        packets: list[Packet] = []
-        structs: list[bytes] = []
-        batch: pa.RecordBatch | None = None
-        for envelope in envelopes:
-            message = envelope.message
-            rows = _rows_of(message)
-            # Asked first: to spell out a message takes longer than to pack it.
-            if message.sender != self.node_id or message.to != to:
-                raise InvariantError(f"{message} is not for the stream to {to}")
-            if rows != (0 if envelope.batch is None else envelope.batch.num_rows):
-                raise InvariantError(f"{message} lacks its rows")
-            if len(structs) >= MESSAGES_PER_PACKET_MAX or (rows and batch is not None):
-                packets.append(self._packet(to, structs, batch))
-                structs, batch = [], None
-            if rows:
-                batch = envelope.batch
-            structs.append(
-                _MESSAGE.pack(
-                    envelope.group,
-                    message.kind,
-                    (_REJECT if message.reject else 0) | (_ROWS if rows else 0),
-                    message.priority,
-                    message.term,
-                    message.log_index,
-                    message.log_term,
-                    message.commit,
-                    message.reject_hint,
-                    message.context,
-                )
-            )
-        packets.append(self._packet(to, structs, batch))
-        return packets
+    def route_to(self, peer: int) -> Route:
+        return self.cluster_hash, self.node_id, peer
 
-    def _packet(self, to: int, structs: list[bytes], batch: pa.RecordBatch | None) -> Packet:
-        rows = 0 if batch is None else batch.num_rows
-        seed = 0 if batch is None else places_checksum(batch)
-        fields = (self.cluster_hash, self.node_id, to, len(structs), rows)
-        body = b"".join(structs)
-        digest = xxh3_64(_HEADER.pack(_PACKET_MAGIC, PROTOCOL_VERSION, 0, 0, *fields)[_COVERED:] + body, seed)
-        return Packet(_HEADER.pack(_PACKET_MAGIC, PROTOCOL_VERSION, 0, digest, *fields) + body, batch)
+    def encode(
+        self, to: int, envelopes: Sequence[Envelope], batch_bytes_min: int = COMPRESSED_BYTES_MIN
+    ) -> list[Packet]:
+        """The packets for `envelopes`, in order; one empty packet for none. Appends below `batch_bytes_min` are packed."""
+        messages = [to_wire(self.node_id, to, envelope) for envelope in envelopes]
+        return [Packet(*packet) for packet in encode_packets(self.route_to(to), messages, batch_bytes_min)]
 
     def decode(self, sender: int, metadata: bytes, batch: pa.RecordBatch | None) -> list[Envelope]:
-        """The envelopes of one packet from `sender`.
+        """The envelopes of one packet from `sender`. Raises ProtocolError if anything is wrong with it."""
+        route = self.cluster_hash, sender, self.node_id
+        messages = decode_packet(route, pa.py_buffer(metadata), batch, self.entry_bytes_max)
+        return [from_wire(sender, self.node_id, head, rows) for head, rows in messages]
 
-        Raises
-        ------
-        ProtocolError
-            Anything at all is wrong with the packet; nothing of it may be used.
-        """
-        self._check_header(sender, metadata, batch)
-        structs = memoryview(metadata)[_HEADER.size :]
-        if batch is not None:
-            # Nothing is believed of these kinds yet: the checksum and each message's own check come below.
-            bringing = [fields[1] for fields in _MESSAGE.iter_unpack(structs) if fields[2] & _ROWS]
-            if len(bringing) != 1:
-                raise ProtocolError(f"{len(bringing)} messages of a packet bring its {batch.num_rows} rows")
-            batch = admit_entries(batch, self.entry_bytes_max, snapshot=bringing[0] in _SNAPSHOTS)
-        seed = 0 if batch is None else places_checksum(batch)
-        if xxh3_64(memoryview(metadata)[_COVERED:], seed) != _HEADER.unpack_from(metadata)[3]:
-            raise ProtocolError(f"a packet from node {sender} does not match its checksum")
-        return [self._message(sender, fields, batch) for fields in _MESSAGE.iter_unpack(structs)]
 
-    def _check_header(self, sender: int, metadata: bytes, batch: pa.RecordBatch | None) -> None:
-        """Check lengths and names."""
-        if len(metadata) < _HEADER.size:
-            raise ProtocolError(f"a packet with {len(metadata)} bytes of metadata")
-        magic, version, zero, _, cluster, from_, to, count, rows = _HEADER.unpack_from(metadata)
-        if magic != _PACKET_MAGIC or version != PROTOCOL_VERSION or zero != 0:
-            raise ProtocolError("not a packet of this protocol")
-        if cluster != self.cluster_hash or from_ != sender or to != self.node_id:
-            raise ProtocolError(f"a packet from {from_} to {to} on the stream from {sender} to {self.node_id}")
-        if count > MESSAGES_PER_PACKET_MAX or len(metadata) != _HEADER.size + count * _MESSAGE.size:
-            raise ProtocolError(f"a packet with {count} messages in {len(metadata)} bytes")
-        if rows != (0 if batch is None else batch.num_rows) or (rows == 0) != (batch is None):
-            raise ProtocolError(f"a packet announces {rows} rows and brings others")
+def to_wire(sender: int, to: int, envelope: Envelope) -> PeerMessage:
+    """`envelope` as native code takes it. Raises InvariantError unless it is from `sender` to `to` and has its rows."""
+    group, message, batch = envelope
+    count = _rows_of(message)
+    if message.sender != sender or message.to != to:
+        raise InvariantError(f"{message} is not for the stream to {to}")
+    if count != (0 if batch is None else batch.num_rows):
+        raise InvariantError(f"{message} lacks its rows")
+    head: MessageHead = {
+        "group": group,
+        "kind": message.kind,
+        "flags": _REJECT if message.reject else 0,
+        "priority": message.priority,
+        "term": message.term,
+        "log_index": message.log_index,
+        "log_term": message.log_term,
+        "commit": message.commit,
+        "reject_hint": message.reject_hint,
+        "context": message.context,
+    }
+    return head, batch if count else None
 
-    def _message(self, sender: int, fields: tuple[int, ...], batch: pa.RecordBatch | None) -> Envelope:
-        group, number, flags, priority, term, log_index, log_term, commit, reject_hint, context = fields
-        kind = _KINDS.get(number)
-        if kind is None or flags & ~(_REJECT | _ROWS):
-            raise ProtocolError(f"a message of unknown kind {number} or flags {flags}")
-        rows: pa.RecordBatch | None = None
-        entries: EntrySpan | None = None
-        members: Members | None = None
-        changes: tuple[int, ...] = ()
-        if flags & _ROWS:
-            if batch is None or (kind not in _OF_ENTRIES and kind not in _SNAPSHOTS):
-                raise ProtocolError(f"a {kind.name} cannot bring rows")
-            if group_of_entries(batch) != group:
-                raise ProtocolError(f"a message of group {group} with rows of group {group_of_entries(batch)}")
-            rows = batch
-            if kind is MessageKind.APPEND_ENTRIES:
-                entries, changes = entry_span(batch), membership_changes(batch)
-            elif kind is not MessageKind.PROPOSAL:
-                members = _check_snapshot(kind, batch, Position(log_index, log_term), term, context)
-        elif kind is MessageKind.APPEND_ENTRIES:
-            entries = EntrySpan.of(log_index + 1, [])
-        message = Message(
-            kind,
-            sender,
-            self.node_id,
-            term,
-            log_index,
-            log_term,
-            commit,
-            entries,
-            bool(flags & _REJECT),
-            reject_hint,
-            context,
-            priority,
-            members,
-            changes,
-        )
-        if _rows_of(message) != (0 if rows is None else rows.num_rows):
-            raise ProtocolError(f"{message} with {0 if rows is None else rows.num_rows} rows")
-        return Envelope(group, message, rows)
+
+def from_wire(sender: int, to: int, head: MessageHead, rows: pa.RecordBatch | None) -> Envelope:
+    """The envelope of a message that native code has decoded. Raises ProtocolError if it is malformed."""
+    group, kind, flags = head["group"], _KINDS.get(head["kind"]), head["flags"]
+    term, log_index, log_term, context = head["term"], head["log_index"], head["log_term"], head["context"]
+    if kind is None or flags & ~_REJECT:
+        raise ProtocolError(f"a message of unknown kind {head['kind']} or flags {flags}")
+    entries: EntrySpan | None = None
+    members: Members | None = None
+    changes: tuple[int, ...] = ()
+    if rows is not None:
+        if kind not in _OF_ENTRIES and kind not in _SNAPSHOTS:
+            raise ProtocolError(f"a {kind.name} cannot bring rows")
+        if group_of_entries(rows) != group:
+            raise ProtocolError(f"a message of group {group} with rows of group {group_of_entries(rows)}")
+        if kind is MessageKind.APPEND_ENTRIES:
+            entries, changes = entry_span(rows), membership_changes(rows)
+        elif kind is not MessageKind.PROPOSAL:
+            members = _check_snapshot(kind, rows, Position(log_index, log_term), term, context)
+    elif kind is MessageKind.APPEND_ENTRIES:
+        entries = EntrySpan.of(log_index + 1, [])
+    message = Message(
+        kind,
+        sender,
+        to,
+        term,
+        log_index,
+        log_term,
+        head["commit"],
+        entries,
+        bool(flags),
+        head["reject_hint"],
+        context,
+        head["priority"],
+        members,
+        changes,
+    )
+    if _rows_of(message) != (0 if rows is None else rows.num_rows):
+        raise ProtocolError(f"{message} with {0 if rows is None else rows.num_rows} rows")
+    return Envelope(group, message, rows)
 
 
 def _rows_of(message: Message) -> int:

@@ -23,7 +23,7 @@ from marble._core.raft import ENTRY_SCHEMA, decode_payload, encode_payload
 from marble.errors import ProtocolError
 from marble.runtime.env import Clock
 from marble.runtime.metrics import Metrics
-from marble.transport.wire.codec import PROTOCOL_VERSION, Packet
+from marble.transport.wire.codec import COMPRESSED_BYTES_MIN, PROTOCOL_VERSION, Packet
 
 
 class Compression(enum.IntEnum):
@@ -43,8 +43,6 @@ _MAGIC: Final = b"MBLZ"
 _FRAME_BYTES_MAX: Final = 64 << 10
 """What a batch of entries takes as an Arrow message beside its buffers, generously."""
 _CODECS: Final = {Compression.LZ4: pa.Codec("lz4_raw"), Compression.ZSTD: pa.Codec("zstd", compression_level=1)}
-_BYTES_MIN: Final = 16 << 10
-"""Smaller payloads are not worth the thought."""
 _SAMPLE_BYTES: Final = 64 << 10
 _WINDOW_BYTES: Final = 1 << 20
 """So much must have been written before its speed is believed."""
@@ -96,7 +94,7 @@ class Compressor:
 
     def wants(self, nbytes: int) -> bool:
         """Whether a payload of `nbytes` is worth a look."""
-        if self._mode == "off" or nbytes < _BYTES_MIN:
+        if self._mode == "off" or nbytes < COMPRESSED_BYTES_MIN:
             return False
         return self._mode != "auto" or self._seconds_per_byte >= _fastest(Compression.LZ4)
 
@@ -121,6 +119,17 @@ class Compressor:
         self._skip = self._pause
         self._known.clear()
         return Compression.NONE, body
+
+    def wrap(self, metadata: bytes, batch: pa.RecordBatch | None) -> Packet:
+        """A packet of Raft messages as it is to be sent: with its batch, or with that compressed behind its metadata."""
+        if batch is None or not self.wants(COMPRESSED_BYTES_MIN) or batch.nbytes < COMPRESSED_BYTES_MIN:
+            return Packet(metadata, batch)
+        body = encode_payload(batch)
+        codec, compressed = self.compress(body)
+        if codec is Compression.NONE:
+            return Packet(metadata, batch)
+        head = _HEADER.pack(_MAGIC, PROTOCOL_VERSION, codec, body.size, len(metadata), 0)
+        return Packet(b"".join((head, metadata, memoryview(compressed))), None)
 
     def _choose(self, body: pa.Buffer) -> Compression:
         if self._mode != "auto":
@@ -170,18 +179,6 @@ def decompress(number: int, compressed: pa.Buffer | memoryview | bytes, size: in
         return codec.decompress(compressed, decompressed_size=size)
     except (OSError, pa.ArrowException) as error:
         raise ProtocolError(f"a compressed payload is damaged: {error}") from None
-
-
-def wrap(packet: Packet, compressor: Compressor) -> Packet:
-    """A packet of entries as it is to be sent: with its batch, or with that compressed behind its metadata."""
-    if packet.batch is None or not compressor.wants(_BYTES_MIN) or packet.batch.nbytes < _BYTES_MIN:
-        return packet
-    body = encode_payload(packet.batch)
-    codec, compressed = compressor.compress(body)
-    if codec is Compression.NONE:
-        return packet
-    head = _HEADER.pack(_MAGIC, PROTOCOL_VERSION, codec, body.size, len(packet.metadata), 0)
-    return Packet(b"".join((head, packet.metadata, memoryview(compressed))), None)
 
 
 def unwrap(metadata: bytes, batch: pa.RecordBatch | None, entry_bytes_max: int) -> Packet:
