@@ -103,7 +103,6 @@ class LinkQueue[P]:
         sent: Counter,
         dropped: Counter,
         *,
-        batch_bytes_min: int,
         bytes_max: int,
         messages_max: int,
         in_flight_s: float,

@@ -174,7 +174,7 @@ def _mend_chunks(data: bytes) -> bytes:
 def _compressed() -> list[bytes]:
     found = []
     for number, name in ((1, "lz4_raw"), (2, "zstd")):
-        (packet,) = ONE.encode(2, [_messages()[0]], batch_bytes_min=0)
+        (packet,) = ONE.encode(2, [_messages()[0]])
         body = encode_payload(packet.batch)
         compressed = pa.Codec(name).compress(body, asbytes=True)
         head = struct.pack("<4sHHQII", b"MBLZ", 1, number, body.size, len(packet.metadata), 0)

@@ -95,8 +95,8 @@ def _messages() -> list[Envelope]:
 
 def _packets() -> list[bytes]:
     *bringing, beat, vote = _messages()
-    packets = ONE.encode(2, bringing, batch_bytes_min=0) + ONE.encode(2, [beat, vote])
-    packets += ONE.encode(2, [beat, bringing[0], vote, bringing[0]])
+    packets = ONE.encode(2, bringing) + ONE.encode(2, [beat, vote])
+    packets += ONE.encode(2, [beat, bringing[0], vote, bringing[0]], batch_bytes_min=1 << 20)
     return [join(each.metadata, b"" if each.batch is None else stream_of(each.batch)) for each in packets]
 
 

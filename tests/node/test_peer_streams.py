@@ -79,7 +79,7 @@ def append(group: int, index: int, term: int = 1) -> pa.Buffer:
     rows = build_entries(group, index, term, [command(index)])
     before = min(1, index - 1)
     message = Message(MessageKind.APPEND_ENTRIES, 1, 2, term, index - 1, before, entries=entry_span(rows))
-    (packet,) = LEADER.encode(2, [Envelope(group, message, rows)])
+    (packet,) = LEADER.encode(2, [Envelope(group, message, rows)], batch_bytes_min=1 << 20)
     return pa.py_buffer(packet.metadata)
 
 

@@ -86,7 +86,7 @@ def test_on_the_wire(name: str) -> None:
         entries=entry_span(batch),
         changes=(),
     )
-    (packet,) = Codec("c", 1, 1 << 20).encode(2, [Envelope(1, message, batch)], batch_bytes_min=0)
+    (packet,) = Codec("c", 1, 1 << 20).encode(2, [Envelope(1, message, batch)])
     assert packet.batch is not None
     other = Codec("c", 2, 1 << 20)
     assert other.decode(1, packet.metadata, packet.batch)

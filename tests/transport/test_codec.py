@@ -90,10 +90,8 @@ def forged(envelope: Envelope) -> Packet:
     return Packet(struct.pack("<4sHHQ", b"MBLP", 1, 0, xxh3_64(rest, seed)) + rest, batch)
 
 
-def unpacked(envelope: Envelope) -> Packet:
-    """The packet of `envelope` with its rows as a record batch, however small they are."""
-    (packet,) = ONE.encode(2, [envelope], batch_bytes_min=0)
-    return packet
+def packed(*envelopes: Envelope) -> list[Packet]:
+    return ONE.encode(2, envelopes, batch_bytes_min=1 << 20)
 
 
 def heartbeat(group: int = 0, commit: int = 0) -> Envelope:
@@ -158,7 +156,7 @@ def test_small_messages_share_a_packet_within_its_limits() -> None:
     envelopes = [heartbeat(), append(first=5), append(first=7, rows=3), heartbeat(), append(first=10)]
     packets = ONE.encode(2, envelopes, batch_bytes_min=3 * PAYLOAD.size)
     assert [(len(decode(packet)), packet.batch is None) for packet in packets] == [(2, True), (1, False), (2, True)]
-    packets = ONE.encode(2, [append()] * 2000)
+    packets = packed(*[append()] * 2000)
     assert sum(len(decode(packet)) for packet in packets) == 2000
     assert all(len(packet.metadata) <= 1 << 20 for packet in packets)
     assert [len(decode(packet)) for packet in ONE.encode(2, [heartbeat()] * (MESSAGES_PER_PACKET_MAX + 1))] == [
@@ -169,7 +167,7 @@ def test_small_messages_share_a_packet_within_its_limits() -> None:
 
 
 def test_rows_arrive_aligned_and_unshared() -> None:
-    packet = unpacked(append())
+    packet = ONE.encode(2, [append()])[0]
     envelope = decode(packet)[0]
     assert envelope.batch is not None
     address = payload_at(envelope.batch, 1).address
@@ -179,14 +177,14 @@ def test_rows_arrive_aligned_and_unshared() -> None:
 
 def test_any_changed_byte_of_the_metadata_is_refused() -> None:
     for bringing in (append(), offer(), piece()):
-        flip_and_cut(unpacked(bringing))
+        flip_and_cut(ONE.encode(2, [bringing])[0])
     flip_and_cut(ONE.encode(2, [heartbeat(commit=9), heartbeat(3)])[0])
 
 
 def test_no_changed_byte_changes_packed_entries() -> None:
     """Only the padding between their columns is not checked."""
     sent = [append(), heartbeat(), append(group=8, rows=3)]
-    ((metadata, batch),) = ONE.encode(2, sent)
+    ((metadata, batch),) = packed(*sent)
     assert batch is None
     assert all(payload_at(each.batch, 1).address % 64 == 0 for each in TWO.decode(1, metadata, None)[::2])
     for at in range(len(metadata)):
@@ -202,7 +200,7 @@ def test_no_changed_byte_changes_packed_entries() -> None:
 
 
 def test_only_an_append_in_a_packet_without_a_batch_has_packed_entries() -> None:
-    ((metadata, _),) = ONE.encode(2, [append()])
+    ((metadata, _),) = packed(append())
     other_kind = metadata[:44] + bytes([MessageKind.PROPOSAL]) + metadata[45:]
     for packet in (Packet(metadata, append().batch), Packet(other_kind, None)):
         with pytest.raises(ProtocolError, match="packed entries that it cannot have"):
@@ -241,7 +239,7 @@ def flip_and_cut(packet: Packet) -> None:
     ],
 )
 def test_any_changed_column_of_the_entries_is_refused(name: str, values: list[object]) -> None:
-    packet = unpacked(append())
+    packet = ONE.encode(2, [append()])[0]
     at = packet.batch.schema.get_field_index(name)
     column = pa.array(values, packet.batch.schema.field(at).type)
     columns = [column if i == at else packet.batch.column(i) for i in range(packet.batch.num_columns)]
@@ -252,7 +250,7 @@ def test_any_changed_column_of_the_entries_is_refused(name: str, values: list[ob
 @pytest.mark.parametrize("bringing", [offer(), piece()], ids=["offer", "piece"])
 @pytest.mark.parametrize("name", ENTRY_SCHEMA.names)
 def test_any_changed_column_of_a_snapshots_row_is_refused(bringing: Envelope, name: str) -> None:
-    packet = unpacked(bringing)
+    packet = ONE.encode(2, [bringing])[0]
     assert packet.batch is not None
     value = packet.batch.column(name)[0].as_py()
     for other in (None, value + bytes(64), b"") if isinstance(value, bytes) else (None, value ^ 1):
@@ -262,7 +260,7 @@ def test_any_changed_column_of_a_snapshots_row_is_refused(bringing: Envelope, na
 
 
 def test_wrong_batches_are_refused() -> None:
-    packet = unpacked(append())
+    packet = ONE.encode(2, [append()])[0]
     for batch in (None, packet.batch.slice(0, 1), packet.batch.slice(0, 0), pa.record_batch({"a": [1, 2]})):
         with pytest.raises(ProtocolError):
             TWO.decode(1, packet.metadata, batch)
@@ -273,7 +271,7 @@ def test_wrong_batches_are_refused() -> None:
 
 
 def test_offsets_that_lead_outside_the_payloads_are_refused() -> None:
-    packet = unpacked(append())
+    packet = ONE.encode(2, [append()])[0]
     for offsets in ([0, PAYLOAD.size, 2**30], [0, 2 * PAYLOAD.size, PAYLOAD.size], [-64, 0, 64]):
         # pyarrow makes no such array itself: change the offsets in the bytes of a good message.
         good = packet.batch.serialize().to_pybytes()
@@ -287,11 +285,11 @@ def test_offsets_that_lead_outside_the_payloads_are_refused() -> None:
 
 def test_more_bytes_than_allowed_are_refused() -> None:
     small = Codec("cluster", 2, 4 * PAYLOAD.size)
-    assert small.decode(1, *unpacked(append(rows=1)))
-    with pytest.raises(ProtocolError, match="are allowed"):
-        small.decode(1, *unpacked(append(rows=5)))
+    assert small.decode(1, *ONE.encode(2, [append(rows=1)])[0])
     with pytest.raises(ProtocolError, match="are allowed"):
         small.decode(1, *ONE.encode(2, [append(rows=5)])[0])
+    with pytest.raises(ProtocolError, match="are allowed"):
+        small.decode(1, *packed(append(rows=5))[0])
 
 
 def test_packets_for_others_are_refused() -> None:
@@ -392,7 +390,7 @@ def row_like(kind: int = 11, session: int = 10, sequence: int = 10, payload: byt
 
 def test_a_forged_packet_is_as_a_true_one() -> None:
     for envelope in (heartbeat(), append(), offer(), piece()):
-        packet = unpacked(envelope)
+        packet = ONE.encode(2, [envelope])[0]
         assert forged(envelope).metadata == packet.metadata
         assert decode(forged(envelope))[0].message == envelope.message
     assert decode(forged(piece()._replace(batch=row_like())))
@@ -481,7 +479,7 @@ def test_rows_of_a_snapshot_are_not_made_of_nonsense() -> None:
 @given(BRINGING, st.data())
 def test_no_written_over_packet_gets_by(envelope: Envelope, data: st.DataObject) -> None:
     """Whatever is written over a packet, and sealed again as if it had been meant, is refused or a message that can be."""
-    packet = unpacked(envelope)
+    packet = ONE.encode(2, [envelope])[0]
     metadata = bytearray(packet.metadata)
     for _ in range(data.draw(st.integers(1, 4))):
         metadata[data.draw(st.integers(16, len(metadata) - 1))] = data.draw(st.integers(0, 255))
@@ -492,7 +490,7 @@ def test_no_written_over_packet_gets_by(envelope: Envelope, data: st.DataObject)
         return
     assert found.batch is not None
     assert found.batch.equals(packet.batch)
-    assert unpacked(found).metadata == bytes(metadata)
+    assert ONE.encode(2, [found])[0].metadata == bytes(metadata)
 
 
 @settings(deadline=None, max_examples=100)

@@ -20,8 +20,9 @@ from marble.runtime.metrics import Metrics
 from marble.transport.link.message_codec import MessageCodec
 from marble.transport.link.options import TransportOptions
 from marble.transport.port.flight import FlightTransport
-from marble.transport.wire.codec import COMPRESSED_BYTES_MIN, Codec, Envelope, Packet
+from marble.transport.wire.codec import Codec, Envelope, Packet
 from marble.transport.wire.compression import (
+    _BYTES_MIN,
     CODECS,
     Compression,
     Compressor,
@@ -80,7 +81,7 @@ def test_what_pays_is_compressed_and_what_does_not_is_not() -> None:
         assert chosen(compressor(codec.name.lower()), NOISE) is Compression.NONE
 
 
-@pytest.mark.parametrize("size", [COMPRESSED_BYTES_MIN, (64 << 10) - 1, 64 << 10, (64 << 10) + 1])
+@pytest.mark.parametrize("size", [_BYTES_MIN, (64 << 10) - 1, 64 << 10, (64 << 10) + 1])
 def test_payloads_of_any_size_are_looked_at(size: int) -> None:
     body = TEXT.slice(0, size)
     codec, compressed = compressor(link_mib_s=1.0).compress(body)
@@ -222,7 +223,7 @@ def stack() -> Iterator[contextlib.ExitStack]:
         yield made
 
 
-@pytest.mark.parametrize("size", [COMPRESSED_BYTES_MIN, TEXT.size // 64 * 64])
+@pytest.mark.parametrize("size", [_BYTES_MIN, TEXT.size // 64 * 64])
 @pytest.mark.parametrize("mode", ["lz4", "zstd", "off"])
 def test_peers_unpack_what_was_compressed(stack: contextlib.ExitStack, mode: str, size: int) -> None:
     got: queue.SimpleQueue[list[Envelope]] = queue.SimpleQueue()

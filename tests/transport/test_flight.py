@@ -261,7 +261,7 @@ def test_strangers_are_refused_and_counted(port: Port, hello: bytes, message: st
 
 def test_garbage_ends_that_stream_and_nothing_else(port: Port) -> None:
     good = Stream(port)
-    metadata, batch = CODEC.encode(1, [append()], batch_bytes_min=0)[0]
+    metadata, batch = CODEC.encode(1, [append()])[0]
     empty = CODEC.encode(1, [heartbeat()])[0].metadata
     damaged = bytearray(metadata)
     damaged[8] ^= 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import queue
 import socket
@@ -141,6 +142,27 @@ def test_restarted_peer_is_found_again_without_traffic(pair: Pair) -> None:
     wait_until(lambda: pair.one.send(2, [heartbeat(3)]))
     while pair.inbox.take().message.commit != 3:
         pass
+
+
+@pytest.mark.parametrize("sockets", ["auto", "off"])
+@pytest.mark.parametrize("compression", ["off", "lz4"])
+def test_appends_reach_a_restarted_peer(sockets: str, compression: str) -> None:
+    """Nothing reads on their stream, so a write must notice that it has ended."""
+    pair = Pair(dataclasses.replace(QUICK, sockets=sockets, compression=compression))
+    firsts = itertools.count(1)
+
+    def arrived() -> bool:
+        pair.one.send(2, [append(next(firsts), bytes_=32 << 10)])
+        return not pair.inbox.queue.empty()
+
+    try:
+        wait_until(arrived)
+        assert pair.two.stop(5.0)
+        pair.inbox = Inbox()
+        pair.restart_two()
+        wait_until(arrived)
+    finally:
+        pair.stop()
 
 
 def test_link_to_a_restarted_peer_is_mended_before_there_is_anything_to_send() -> None:

@@ -180,7 +180,10 @@ def test_what_comes_late_on_an_older_stream_is_of_the_past(pair: Pair) -> None:
     assert pair.inbox.get(timeout=DEADLINE_S).message.commit == 6
 
 
-def test_entries_that_come_late_on_a_stream_from_before_the_one_for_control_are_of_the_past(pair: Pair) -> None:
+@pytest.mark.parametrize("batch_bytes_min", [0, 1 << 20], ids=["with a batch", "metadata alone"])
+def test_entries_that_come_late_on_a_stream_from_before_the_one_for_control_are_of_the_past(
+    pair: Pair, batch_bytes_min: int
+) -> None:
     """As those of a leader that has stepped down meanwhile, and sends no others: followers would go on to wait for it."""
     context = pair.one._context
     before = FlightStream(
@@ -201,7 +204,7 @@ def test_entries_that_come_late_on_a_stream_from_before_the_one_for_control_are_
         deadline = time.monotonic() + DEADLINE_S
         with contextlib.suppress(*STREAM_ERRORS):
             while True:
-                before.write(*pair.one._codec.encode(2, [append(5)])[0])
+                before.write(*pair.one._codec.encode(2, [append(5)], batch_bytes_min)[0])
                 assert pair.inbox.empty(), "it was listened to"
                 assert time.monotonic() < deadline, "it did not end"
                 threading.Event().wait(0.002)

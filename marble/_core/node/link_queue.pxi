@@ -63,13 +63,11 @@ cdef int raise_protocol_error(const CStatus& status) except -1:
 cdef class LinkQueue:
     cdef unique_ptr[PeerQueue] core
     cdef Route route
-    cdef int64_t batch_bytes_min
     cdef object compressor, clock, sent, dropped
 
-    def __cinit__(self, route, compressor, clock, sent, dropped, *, int64_t batch_bytes_min, int64_t bytes_max,
-                  size_t messages_max, double in_flight_s):
+    def __cinit__(self, route, compressor, clock, sent, dropped, *, int64_t bytes_max, size_t messages_max, double in_flight_s):
         self.core.reset(new PeerQueue(QueueLimits(bytes_max, messages_max, in_flight_s)))
-        self.route, self.batch_bytes_min = route_of(route), batch_bytes_min
+        self.route = route_of(route)
         self.compressor, self.clock, self.sent, self.dropped = compressor, clock, sent, dropped
 
     cdef int count_drops(self) except -1:
@@ -114,9 +112,10 @@ cdef class LinkQueue:
     def packets(self):
         cdef CResult[vector[PeerPacket]] encoded
         cdef PeerQueue* queue = self.core.get()
-        # A single message is not copied, or is small.
+        # Only merging copies.
         cdef PyThreadState* released = release_gil(queue.taken_bytes() if queue.taken().size() > 1 else 0)
-        encoded = queue.Packets(self.route, self.batch_bytes_min)
+        # No entries are packed: only a batch can be compressed, and only its write fails once the peer has ended the stream.
+        encoded = queue.Packets(self.route, 0)
         take_gil(released)
         return [self.compressor.wrap(metadata, batch) for metadata, batch in python_packets(encoded)]
 

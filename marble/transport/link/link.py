@@ -44,7 +44,7 @@ from marble.transport.link.peer_stream import FlightStream
 from marble.transport.link.stream_writer import LinkContext, StreamWriter
 from marble.transport.link.striped_stream import PartsQueue, StripedStreamHooks
 from marble.transport.link.striping import Striper
-from marble.transport.wire.codec import COMPRESSED_BYTES_MIN, Codec, Envelope, Lane, Packet, to_wire
+from marble.transport.wire.codec import Codec, Envelope, Lane, Packet, to_wire
 from marble.transport.wire.compression import Compressor
 
 _log = logging.getLogger("marble.transport")
@@ -64,7 +64,6 @@ def raft_queue(peer: int, codec: Codec, options: TransportOptions, clock: Clock,
         clock,
         metrics.counter("transport_messages_sent", peer=peer),
         metrics.counter("transport_messages_dropped", peer=peer),
-        batch_bytes_min=COMPRESSED_BYTES_MIN,
         bytes_max=options.queue_bytes_max,
         messages_max=options.queue_messages_max,
         in_flight_s=options.silent_quick_s,

@@ -1,6 +1,8 @@
 """What peers' streams bring: one after the other's greeting, by lanes.
 
 Rule 1: this runs on gRPC's threads. It checks what came, hands it on, and decides nothing.
+Rule 2: a stream that this node no longer wants ends with an error. After a normal end, Flight lets the sender's writes of
+metadata alone succeed, so it would lose compressed appends without noticing.
 """
 
 from __future__ import annotations
@@ -80,8 +82,11 @@ class IncomingStreams:
             if not self._handshake.confirm(caller, chunks):
                 return
             with self._peers.visit(hello.sender, hello.endpoint, bool(hello.flags & WAY_BACK)) as wanted:
-                if wanted:
-                    self._take_lane(hello, chunks, arrival, newest)
+                if not wanted:
+                    raise fl.FlightUnavailableError(
+                        f"node {hello.sender} is no longer a peer of node {self._codec.node_id}"
+                    )
+                self._take_lane(hello, chunks, arrival, newest)
 
     def _take_lane(
         self, hello: Hello, chunks: Iterator[Chunk], arrival: FlightArrival, newest: Callable[[], bool]
@@ -116,7 +121,7 @@ class IncomingStreams:
             packet = unwrap(metadata.to_pybytes(), batch, self._options.entry_bytes_max)
             envelopes = self._codec.decode(sender, packet.metadata, packet.batch)
             if not newest():
-                return
+                raise fl.FlightUnavailableError("a newer stream has replaced this one")
             link = self._peers.links.get(sender)
             if link is not None:
                 link.heard()

@@ -43,9 +43,6 @@ PROTOCOL_VERSION: Final = 1
 CLUSTER_ID_BYTES_MAX: Final = 255
 ENDPOINT_BYTES_MAX: Final = 512
 
-COMPRESSED_BYTES_MIN: Final = 16 << 10
-"""Smaller payloads are not worth compressing. Only record batches are compressed, so a link packs only smaller entries."""
-
 _COVERED: Final = 16
 """The checksum of a hello covers what follows this offset."""
 _HELLO: Final = struct.Struct("<4sHHQIIQIHHH")
@@ -185,9 +182,7 @@ class Codec:
     def route_to(self, peer: int) -> Route:
         return self.cluster_hash, self.node_id, peer
 
-    def encode(
-        self, to: int, envelopes: Sequence[Envelope], batch_bytes_min: int = COMPRESSED_BYTES_MIN
-    ) -> list[Packet]:
+    def encode(self, to: int, envelopes: Sequence[Envelope], batch_bytes_min: int = 0) -> list[Packet]:
         """The packets for `envelopes`, in order; one empty packet for none. Appends below `batch_bytes_min` are packed."""
         messages = [to_wire(self.node_id, to, envelope) for envelope in envelopes]
         return [Packet(*packet) for packet in encode_packets(self.route_to(to), messages, batch_bytes_min)]

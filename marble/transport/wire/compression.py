@@ -23,7 +23,7 @@ from marble._core.raft import ENTRY_SCHEMA, decode_payload, encode_payload
 from marble.errors import ProtocolError
 from marble.runtime.env import Clock
 from marble.runtime.metrics import Metrics
-from marble.transport.wire.codec import COMPRESSED_BYTES_MIN, PROTOCOL_VERSION, Packet
+from marble.transport.wire.codec import PROTOCOL_VERSION, Packet
 
 
 class Compression(enum.IntEnum):
@@ -43,6 +43,8 @@ _MAGIC: Final = b"MBLZ"
 _FRAME_BYTES_MAX: Final = 64 << 10
 """What a batch of entries takes as an Arrow message beside its buffers, generously."""
 _CODECS: Final = {Compression.LZ4: pa.Codec("lz4_raw"), Compression.ZSTD: pa.Codec("zstd", compression_level=1)}
+_BYTES_MIN: Final = 16 << 10
+"""Smaller payloads are not worth compressing."""
 _SAMPLE_BYTES: Final = 64 << 10
 _WINDOW_BYTES: Final = 1 << 20
 """So much must have been written before its speed is believed."""
@@ -94,7 +96,7 @@ class Compressor:
 
     def wants(self, nbytes: int) -> bool:
         """Whether a payload of `nbytes` is worth a look."""
-        if self._mode == "off" or nbytes < COMPRESSED_BYTES_MIN:
+        if self._mode == "off" or nbytes < _BYTES_MIN:
             return False
         return self._mode != "auto" or self._seconds_per_byte >= _fastest(Compression.LZ4)
 
@@ -122,7 +124,7 @@ class Compressor:
 
     def wrap(self, metadata: bytes, batch: pa.RecordBatch | None) -> Packet:
         """A packet of Raft messages as it is to be sent: with its batch, or with that compressed behind its metadata."""
-        if batch is None or not self.wants(COMPRESSED_BYTES_MIN) or batch.nbytes < COMPRESSED_BYTES_MIN:
+        if batch is None or not self.wants(_BYTES_MIN) or batch.nbytes < _BYTES_MIN:
             return Packet(metadata, batch)
         body = encode_payload(batch)
         codec, compressed = self.compress(body)
