@@ -37,7 +37,7 @@ class Owner(Protocol):
     def failed(self, error: BaseException) -> None:
         """The node must stop."""
 
-    def receive(self, sender: int, messages: Sequence[PeerMessage]) -> None:
+    def receive(self, sender: int, messages: Sequence[_PeerMessage]) -> None:
         """Give the engine messages that change a term or a role, or are malformed. Raises ProtocolError."""
 
 @type_check_only
@@ -66,9 +66,9 @@ class MessageHead(TypedDict):
     reject_hint: int
     context: int
 
-type PeerMessage = tuple[MessageHead, pa.RecordBatch | None]
+type _PeerMessage = tuple[MessageHead, pa.RecordBatch | None]
 """A Raft message and its rows."""
-type Route = tuple[int, int, int]
+type _Route = tuple[int, int, int]
 """The checksum of the cluster id, the sender and the receiver."""
 
 @type_check_only
@@ -79,13 +79,13 @@ class PacketCompressor[P](Protocol):
     def wrote(self, nbytes: int, seconds: float) -> None: ...
 
 def encode_packets(
-    route: Route, messages: Iterable[PeerMessage], batch_bytes_min: int
+    route: _Route, messages: Iterable[_PeerMessage], batch_bytes_min: int
 ) -> list[tuple[bytes, pa.RecordBatch | None]]:
     """Metadata and batch of each packet: see ``node/packet.hpp``. Appends with less than `batch_bytes_min` are packed."""
 
 def decode_packet(
-    route: Route, metadata: pa.Buffer, batch: pa.RecordBatch | None, entry_bytes_max: int
-) -> list[PeerMessage]:
+    route: _Route, metadata: pa.Buffer, batch: pa.RecordBatch | None, entry_bytes_max: int
+) -> list[_PeerMessage]:
     """The messages of a packet, with validated and aligned rows. Raises ProtocolError."""
 
 @final
@@ -97,7 +97,7 @@ class LinkQueue[P]:
 
     def __new__(
         cls,
-        route: Route,
+        route: _Route,
         compressor: PacketCompressor[P],
         clock: Clock,
         sent: Counter,
@@ -107,7 +107,7 @@ class LinkQueue[P]:
         messages_max: int,
         in_flight_s: float,
     ) -> Self: ...
-    def put(self, messages: Iterable[PeerMessage]) -> bool:
+    def put(self, messages: Iterable[_PeerMessage]) -> bool:
         """Queue all of `messages`, or none. Never waits. False: their groups must resend all appends in flight."""
 
     def drop_all(self) -> int:

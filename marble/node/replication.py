@@ -10,7 +10,7 @@ import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
 
 import pyarrow.flight as fl
 
@@ -21,11 +21,8 @@ from marble.logstore.log import Log
 from marble.runtime.metrics import Metrics
 from marble.runtime.threads import are_greenlets
 from marble.transport.link.peer_stream import FlightStream
-from marble.transport.wire.codec import Codec, Envelope, from_wire
+from marble.transport.wire.codec import Codec, Envelope, PeerMessage, from_wire
 from marble.transport.wire.errors import STREAM_ERRORS
-
-if TYPE_CHECKING:
-    from marble._core.node import PeerMessage
 
 RETRY_S: Final = 1.0
 """Between a stream to a peer that failed and the next attempt."""

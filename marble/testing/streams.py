@@ -14,10 +14,10 @@ from marble.logstore.log import Log
 from marble.node.replication import READ_LANE
 from marble.raft.messages import REPLICATION
 from marble.testing.context import SimulationContext
-from marble.transport.wire.codec import Envelope, from_wire, to_wire
+from marble.transport.wire.codec import Envelope, PeerMessage, from_wire, to_wire
 
 if TYPE_CHECKING:
-    from marble._core.node import MessageHead, PeerMessage
+    from marble._core.node import MessageHead
 
 _LANES: Final = (0, READ_LANE)
 

@@ -26,7 +26,10 @@ from marble.transport.wire.snapshot_rows import DESCRIPTION, offer_of, piece_of
 from marble.types import NO_NODE, NODE_ID_MAX, Members, Position
 
 if TYPE_CHECKING:
-    from marble._core.node import MessageHead, PeerMessage, Route
+    from marble._core.node import MessageHead
+
+type PeerMessage = tuple[MessageHead, pa.RecordBatch | None]
+"""A Raft message and its rows, as native code has them."""
 
 NO_PEER_OF: Final = "cannot be the id of a peer of node"
 """Stands in the refusal that a node gets from itself."""
@@ -179,7 +182,8 @@ class Codec:
         endpoint, founders = place.decode(errors="replace"), tuple(_FOUNDER.iter_unpack(tail[end:]))
         return Hello(sender, endpoint, incarnation, _LANES[lane], flags, to == NO_NODE, founders)
 
-    def route_to(self, peer: int) -> Route:
+    def route_to(self, peer: int) -> tuple[int, int, int]:
+        """What the header of each packet to `peer` names: cluster, sender and receiver."""
         return self.cluster_hash, self.node_id, peer
 
     def encode(self, to: int, envelopes: Sequence[Envelope], batch_bytes_min: int = 0) -> list[Packet]:
