@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import struct
 
 import pyarrow as pa
@@ -27,7 +28,7 @@ from marble.errors import InvariantError, ProtocolError, UsageError
 from marble.lsm import payload
 from marble.model.schema import ENTRY_SCHEMA
 from marble.raft.messages import PRIORITY_MAX, Message, MessageKind
-from marble.transport.wire.codec import MESSAGES_PER_PACKET_MAX, Codec, Envelope, Lane, Packet
+from marble.transport.wire.codec import Codec, Envelope, Lane, Packet
 from marble.transport.wire.snapshot_rows import Offer, Piece, offer_of, offer_row, piece_of, piece_row
 from marble.types import INDEX_MAX, EntryKind, Members, Position, SnapshotMeta
 
@@ -36,6 +37,7 @@ TWO = Codec("cluster", 2, 1 << 20)
 META = SnapshotMeta(9, 3, Members((1, 2), (2, 3), (4,), (3,), True))
 ENDPOINTS = {1: "a:7001", 4: "d:7004"}
 PAYLOAD = encode_payload(pa.record_batch({"a": [1, 2, 3]}))
+MESSAGES_PER_PACKET_MAX = 4096
 NUMBER = st.integers(0, INDEX_MAX)
 
 
@@ -81,12 +83,15 @@ def replaced(batch: pa.RecordBatch, name: str, value: object) -> pa.RecordBatch:
 def forged(envelope: Envelope) -> Packet:
     """The packet of `envelope`, whose parts need not fit each other, with the right checksum."""
     message, batch = envelope.message, envelope.batch
-    flags = (1 if message.reject else 0) | (0 if batch is None else 2)
     numbers = (message.term, message.log_index, message.log_term, message.commit, message.reject_hint, message.context)
-    body = struct.pack("<IBBH6Q", envelope.group, message.kind, flags, message.priority, *numbers)
     rows, seed = (0, 0) if batch is None else (batch.num_rows, places_checksum(batch))
-    rest = struct.pack("<QIIII", xxh3_64(b"cluster"), 1, 2, 1, rows) + body
+    slot = struct.pack("<IBBH6QII", envelope.group, message.kind, message.reject, message.priority, *numbers, rows, 0)
+    rest = struct.pack("<QIIII", xxh3_64(b"cluster"), 1, 2, 1, 0) + slot
     return Packet(struct.pack("<4sHHQ", b"MBLP", 1, 0, xxh3_64(rest, seed)) + rest, batch)
+
+
+def packed(*envelopes: Envelope) -> list[Packet]:
+    return ONE.encode(2, envelopes, batch_bytes_min=1 << 20)
 
 
 def heartbeat(group: int = 0, commit: int = 0) -> Envelope:
@@ -137,9 +142,9 @@ BRINGING = st.one_of(
 
 
 @settings(deadline=None, max_examples=80)
-@given(st.lists(st.one_of(messages(), BRINGING)))
-def test_round_trip_keeps_messages_rows_and_order(envelopes: list[Envelope]) -> None:
-    packets = ONE.encode(2, envelopes)
+@given(st.lists(st.one_of(messages(), BRINGING)), st.sampled_from([0, 2 * PAYLOAD.size, 1 << 20]))
+def test_round_trip_keeps_messages_rows_and_order(envelopes: list[Envelope], batch_bytes_min: int) -> None:
+    packets = ONE.encode(2, envelopes, batch_bytes_min)
     back = [envelope for packet in packets for envelope in decode(packet)]
     assert [(e.group, e.message) for e in back] == [(e.group, e.message) for e in envelopes]
     for got, sent in zip(back, envelopes, strict=True):
@@ -147,9 +152,13 @@ def test_round_trip_keeps_messages_rows_and_order(envelopes: list[Envelope]) -> 
         assert got.batch is None or got.batch.equals(sent.batch)
 
 
-def test_each_packet_brings_entries_once() -> None:
-    packets = ONE.encode(2, [heartbeat(), append(first=5), append(first=7), heartbeat(), append(first=9)])
-    assert [(len(decode(packet)), packet.batch.num_rows) for packet in packets] == [(2, 2), (2, 2), (1, 2)]
+def test_small_messages_share_a_packet_within_its_limits() -> None:
+    envelopes = [heartbeat(), append(first=5), append(first=7, rows=3), heartbeat(), append(first=10)]
+    packets = ONE.encode(2, envelopes, batch_bytes_min=3 * PAYLOAD.size)
+    assert [(len(decode(packet)), packet.batch is None) for packet in packets] == [(2, True), (1, False), (2, True)]
+    packets = packed(*[append()] * 2000)
+    assert sum(len(decode(packet)) for packet in packets) == 2000
+    assert all(len(packet.metadata) <= 1 << 20 for packet in packets)
     assert [len(decode(packet)) for packet in ONE.encode(2, [heartbeat()] * (MESSAGES_PER_PACKET_MAX + 1))] == [
         MESSAGES_PER_PACKET_MAX,
         1,
@@ -168,7 +177,34 @@ def test_rows_arrive_aligned_and_unshared() -> None:
 
 def test_any_changed_byte_of_the_metadata_is_refused() -> None:
     for bringing in (append(), offer(), piece()):
-        flip_and_cut(ONE.encode(2, [heartbeat(commit=9), bringing])[0])
+        flip_and_cut(ONE.encode(2, [bringing])[0])
+    flip_and_cut(ONE.encode(2, [heartbeat(commit=9), heartbeat(3)])[0])
+
+
+def test_no_changed_byte_changes_packed_entries() -> None:
+    """Only the padding between their columns is not checked."""
+    sent = [append(), heartbeat(), append(group=8, rows=3)]
+    ((metadata, batch),) = packed(*sent)
+    assert batch is None
+    assert all(payload_at(each.batch, 1).address % 64 == 0 for each in TWO.decode(1, metadata, None)[::2])
+    for at in range(len(metadata)):
+        changed = bytearray(metadata)
+        changed[at] ^= 0x10
+        with contextlib.suppress(ProtocolError):
+            assert TWO.decode(1, bytes(changed), None) == sent
+            assert metadata[at] == 0
+        with pytest.raises(ProtocolError):
+            TWO.decode(1, metadata[:at], None)
+    with pytest.raises(ProtocolError):
+        TWO.decode(1, metadata + bytes(64), None)
+
+
+def test_only_an_append_in_a_packet_without_a_batch_has_packed_entries() -> None:
+    ((metadata, _),) = packed(append())
+    other_kind = metadata[:44] + bytes([MessageKind.PROPOSAL]) + metadata[45:]
+    for packet in (Packet(metadata, append().batch), Packet(other_kind, None)):
+        with pytest.raises(ProtocolError, match="packed entries that it cannot have"):
+            decode(packet)
 
 
 def flip_and_cut(packet: Packet) -> None:
@@ -181,7 +217,7 @@ def flip_and_cut(packet: Packet) -> None:
         with pytest.raises(ProtocolError):
             TWO.decode(1, packet.metadata[:size], packet.batch)
     with pytest.raises(ProtocolError):
-        TWO.decode(1, packet.metadata + bytes(56), packet.batch)
+        TWO.decode(1, packet.metadata + bytes(64), packet.batch)
 
 
 @pytest.mark.parametrize(
@@ -252,6 +288,8 @@ def test_more_bytes_than_allowed_are_refused() -> None:
     assert small.decode(1, *ONE.encode(2, [append(rows=1)])[0])
     with pytest.raises(ProtocolError, match="are allowed"):
         small.decode(1, *ONE.encode(2, [append(rows=5)])[0])
+    with pytest.raises(ProtocolError, match="are allowed"):
+        small.decode(1, *packed(append(rows=5))[0])
 
 
 def test_packets_for_others_are_refused() -> None:
@@ -327,7 +365,6 @@ def test_rows_of_a_snapshot_tell_what_was_put_in() -> None:
         envelope = decode(ONE.encode(2, [piece(offset=5, data=data)])[0])[0]
         assert envelope.batch is not None
         assert piece_of(envelope.batch) == Piece(Position(9, 3), 5, pa.py_buffer(data))
-        assert envelope.nbytes - heartbeat().nbytes == (len(data) + 63) // 64 * 64
     assert piece_row(7, Position(9, 3), 5, memoryview(b"abc")).equals(piece_row(7, Position(9, 3), 5, b"abc"))
 
 
@@ -336,7 +373,8 @@ def test_each_packet_brings_one_snapshot_row() -> None:
     assert [[e.message.kind.name for e in decode(packet)] for packet in packets] == [
         ["SNAPSHOT_PIECE"],
         ["APPEND_ENTRIES"],
-        ["SNAPSHOT_PIECE", "HEARTBEAT"],
+        ["SNAPSHOT_PIECE"],
+        ["HEARTBEAT"],
         ["INSTALL_SNAPSHOT"],
     ]
 
@@ -415,10 +453,10 @@ def test_rows_that_do_not_fit_their_message_are_refused(
 def test_rows_that_several_messages_claim_are_refused() -> None:
     for first, second in ((append(), append()), (piece(), append()), (piece(), piece())):
         packets = [forged(first), forged(second)]
-        rest = packets[0].metadata[16:32] + struct.pack("<II", 2, first.batch.num_rows)
+        rest = packets[0].metadata[16:32] + struct.pack("<II", 2, 0)
         rest += b"".join(packet.metadata[40:] for packet in packets)
         digest = xxh3_64(rest, places_checksum(first.batch))
-        with pytest.raises(ProtocolError, match="2 messages of a packet bring"):
+        with pytest.raises(ProtocolError, match="a record batch and 2 messages"):
             TWO.decode(1, packets[0].metadata[:8] + struct.pack("<Q", digest) + rest, first.batch)
 
 

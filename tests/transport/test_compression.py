@@ -28,7 +28,6 @@ from marble.transport.wire.compression import (
     Compressor,
     decompress,
     unwrap,
-    wrap,
 )
 from marble.types import EntryKind
 from tests.reference.noise import noise
@@ -147,7 +146,7 @@ def append(payload: bytes) -> Envelope:
 def wrapped(mode: str = "lz4") -> tuple[Envelope, Packet]:
     sent = append(TEXT.to_pybytes()[: TEXT.size // 64 * 64])
     (packet,) = ONE.encode(2, [sent])
-    return sent, wrap(packet, compressor(mode))
+    return sent, compressor(mode).wrap(*packet)
 
 
 @pytest.mark.parametrize("mode", ["lz4", "zstd"])
@@ -169,7 +168,7 @@ def test_entries_are_the_same_after_it(mode: str) -> None:
 def test_small_and_incompressible_entries_stay_as_they_are() -> None:
     for payload in (bytes(64), NOISE.to_pybytes()):
         (packet,) = ONE.encode(2, [append(payload)])
-        assert wrap(packet, compressor("lz4")) is packet
+        assert compressor("lz4").wrap(*packet) == packet
         assert unwrap(*packet, 1 << 20) == packet
 
 
@@ -224,8 +223,9 @@ def stack() -> Iterator[contextlib.ExitStack]:
         yield made
 
 
+@pytest.mark.parametrize("size", [_BYTES_MIN, TEXT.size // 64 * 64])
 @pytest.mark.parametrize("mode", ["lz4", "zstd", "off"])
-def test_peers_unpack_what_was_compressed(stack: contextlib.ExitStack, mode: str) -> None:
+def test_peers_unpack_what_was_compressed(stack: contextlib.ExitStack, mode: str, size: int) -> None:
     got: queue.SimpleQueue[list[Envelope]] = queue.SimpleQueue()
     one = FlightTransport("127.0.0.1:0", "c", 1, options=TransportOptions(compression=mode))
     two = FlightTransport("127.0.0.1:0", "c", 2)
@@ -233,11 +233,12 @@ def test_peers_unpack_what_was_compressed(stack: contextlib.ExitStack, mode: str
         stack.callback(transport.stop, 5.0)
         transport.start(got.put)
     one.connect_to_peer(2, two.endpoint, timeout_s=DEADLINE_S)
-    sent = append(TEXT.to_pybytes()[: TEXT.size // 64 * 64])
+    sent = append(TEXT.to_pybytes()[:size])
     assert one.send(2, [sent])
     batch = got.get(timeout=DEADLINE_S)[0].batch
     assert batch is not None
     assert batch.equals(sent.batch)
+    assert (one.metrics.total("transport_bytes_before_compression") > 0) == (mode != "off")
     one.send_message(2, TEXT)
     message = two.receive_message(DEADLINE_S)
     assert message is not None

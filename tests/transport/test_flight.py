@@ -264,7 +264,7 @@ def test_garbage_ends_that_stream_and_nothing_else(port: Port) -> None:
     metadata, batch = CODEC.encode(1, [append()])[0]
     empty = CODEC.encode(1, [heartbeat()])[0].metadata
     damaged = bytearray(metadata)
-    damaged[-1] ^= 1
+    damaged[8] ^= 1
     chunks: list[tuple[bytes | None, pa.RecordBatch | None]] = [
         (b"garbage", None),
         (bytes(damaged), batch),

@@ -44,7 +44,7 @@ _FRAME_BYTES_MAX: Final = 64 << 10
 """What a batch of entries takes as an Arrow message beside its buffers, generously."""
 _CODECS: Final = {Compression.LZ4: pa.Codec("lz4_raw"), Compression.ZSTD: pa.Codec("zstd", compression_level=1)}
 _BYTES_MIN: Final = 16 << 10
-"""Smaller payloads are not worth the thought."""
+"""Smaller payloads are not worth compressing."""
 _SAMPLE_BYTES: Final = 64 << 10
 _WINDOW_BYTES: Final = 1 << 20
 """So much must have been written before its speed is believed."""
@@ -122,6 +122,17 @@ class Compressor:
         self._known.clear()
         return Compression.NONE, body
 
+    def wrap(self, metadata: bytes, batch: pa.RecordBatch | None) -> Packet:
+        """A packet of Raft messages as it is to be sent: with its batch, or with that compressed behind its metadata."""
+        if batch is None or not self.wants(_BYTES_MIN) or batch.nbytes < _BYTES_MIN:
+            return Packet(metadata, batch)
+        body = encode_payload(batch)
+        codec, compressed = self.compress(body)
+        if codec is Compression.NONE:
+            return Packet(metadata, batch)
+        head = _HEADER.pack(_MAGIC, PROTOCOL_VERSION, codec, body.size, len(metadata), 0)
+        return Packet(b"".join((head, metadata, memoryview(compressed))), None)
+
     def _choose(self, body: pa.Buffer) -> Compression:
         if self._mode != "auto":
             return next((codec for codec in CODECS if codec.name.lower() == self._mode), Compression.NONE)
@@ -170,18 +181,6 @@ def decompress(number: int, compressed: pa.Buffer | memoryview | bytes, size: in
         return codec.decompress(compressed, decompressed_size=size)
     except (OSError, pa.ArrowException) as error:
         raise ProtocolError(f"a compressed payload is damaged: {error}") from None
-
-
-def wrap(packet: Packet, compressor: Compressor) -> Packet:
-    """A packet of entries as it is to be sent: with its batch, or with that compressed behind its metadata."""
-    if packet.batch is None or not compressor.wants(_BYTES_MIN) or packet.batch.nbytes < _BYTES_MIN:
-        return packet
-    body = encode_payload(packet.batch)
-    codec, compressed = compressor.compress(body)
-    if codec is Compression.NONE:
-        return packet
-    head = _HEADER.pack(_MAGIC, PROTOCOL_VERSION, codec, body.size, len(packet.metadata), 0)
-    return Packet(b"".join((head, packet.metadata, memoryview(compressed))), None)
 
 
 def unwrap(metadata: bytes, batch: pa.RecordBatch | None, entry_bytes_max: int) -> Packet:
