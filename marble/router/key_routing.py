@@ -67,6 +67,11 @@ class KeyRouting:
         is_later = len(own.starts) > len(known.starts) and (table.origin, own) not in self._undone
         return own if is_later else known
 
+    def learn(self, table: TableInfo) -> None:
+        """Keep the ranges of `table`, which a caller has looked up, if they are later than the known ones."""
+        if (ranges := self.ranges(table)) is not None:
+            self._known[table.origin] = ranges
+
     def look_again(self, table: TableInfo) -> None:
         """Ask the catalog. Raises UsageError if the table is gone."""
         believed = self.ranges(table)

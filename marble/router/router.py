@@ -139,6 +139,8 @@ class Router:
             moving = self._moving.setdefault(table.origin, Sequencer(self.change_s))
             known = self._partitioned[table.id] = PartitionedRoute(table, self, moving)
             known.partitions.is_dropped = table.origin in self._dropped
+        elif known.partitions.is_ranged:
+            self.key_routing.learn(table)  # The route may be from before a split.
         return known
 
     def partitions(self, table: TableInfo) -> TablePartitions:
