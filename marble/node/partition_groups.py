@@ -578,8 +578,9 @@ class PartitionGroups:
         if raft.leader != NO_NODE or raft.id not in order:
             return
         attempt = self._attempts.get(group, 0)
-        if order[0] != raft.id and group in self._blank and self._host.leads(0):
-            since += self._options.heartbeat_ticks  # The others hear of a new table only with a heartbeat.
+        if order[0] != raft.id and group in self._blank:
+            # The planned leader may learn of a new table a heartbeat later than this node, even if both follow in group 0.
+            since += self._options.heartbeat_ticks
         if self._ticks - since >= attempt_ticks(attempt, order.index(raft.id), len(order)):
             self._attempts[group] = attempt + 1
             self._host.use(group).campaign()
