@@ -12,6 +12,9 @@ from typing import Any
 from server.cluster import WAIT_S, eventually
 
 import marble.aio
+from marble._core.router import Pending
+from marble.aio.calls import Calls
+from marble.router.router import Router
 
 
 def run[T](main: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -74,3 +77,22 @@ def standing(db: marble.aio.Database) -> int:
     """How many tasks wait for leases."""
     lines = db._calls._shared.get("lines for leases")
     return 0 if lines is None else sum(map(len, [*lines._lines.values()]))
+
+
+def sending_calls(timeout_s: float | None = None) -> Calls:
+    """Calls without a database, for changes that the test finishes itself."""
+    calls = Calls()
+    calls.use(Router(None, None, timeout_s))
+    return calls
+
+
+def noting(note: Callable[[], object]) -> Pending:
+    """A change that calls `note` when it is started, and then succeeds."""
+
+    def start(change: Pending) -> None:
+        note()
+        change.finish(1)
+
+    change = Pending(start)
+    change.key = "one group"
+    return change

@@ -17,14 +17,15 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 from aio.conftest import Connect
-from aio.running import next_turn, own_threads, run, wait_until
+from aio.running import next_turn, own_threads, run, sending_calls, wait_until
 from server.cluster import SCHEMA, Cluster, rows
 
 import marble.aio
-from marble.aio import answers, calls, window
+from marble._core.router import Pending
+from marble.aio import answers, calls
 from marble.aio.calls import Calls
 from marble.aio.table import AT_ONCE_KEYS_MAX
-from marble.client.client import ClusterClient
+from marble.client.remote_reads import RemoteReads
 from marble.database import Consistency
 from marble.errors import ConditionError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.runtime.deadlines import left_s
@@ -89,8 +90,8 @@ def test_conditions_are_counted_as_the_task_gave_them(connect: Connect) -> None:
     run(main)
 
 
-def test_more_tasks_write_than_may_at_once(connect: Connect) -> None:
-    tasks = window.WRITES_MAX + 200
+def test_thousands_of_tasks_write_at_once(connect: Connect) -> None:
+    tasks = 2500
 
     async def main() -> None:
         async with connect() as db:
@@ -106,7 +107,7 @@ def test_more_tasks_write_than_may_at_once(connect: Connect) -> None:
 
 def test_large_batches_take_turns(tmp_path: Path) -> None:
     schema = pa.schema([("id", pa.int64()), ("blob", pa.binary())])
-    size = window.BYTES_MAX // 8
+    size = 4 << 20
 
     async def main() -> None:
         async with marble.aio.open(tmp_path / "db") as db:
@@ -198,7 +199,6 @@ def test_a_delete_comes_after_the_writes_that_were_begun_before(connect: Connect
                     *(table.write(rows(id_, id_ + 1)) for id_ in ids), *map(table.delete, reversed(ids))
                 )
             assert await table.count_rows() == 0
-            assert db._calls.here.window.is_empty
             await db.drop_table("ordered")
 
     run(main)
@@ -230,10 +230,10 @@ def test_a_look_up_that_gets_no_answer_is_asked_for_again(cluster: Cluster, monk
         async with marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
             table = await db.create_table("unanswered", SCHEMA, ["id"])
             await table.write(rows(0, 1))
-            with mock.patch.object(db._backend, "ask_each", return_value=[([0], Future())]) as asked:
+            with mock.patch.object(db._plain._router.cluster, "ask_each", return_value=[([0], Future())]) as asked:
                 assert await table.get(0) == {"id": 0, "name": "x0"}
             assert asked.called
-            with mock.patch.object(db._backend, "ask_rows", return_value=Future()) as asked:
+            with mock.patch.object(db._plain._router.cluster, "ask_rows", return_value=Future()) as asked:
                 assert await table.get_many([0]) == rows(0, 1)
                 assert (await table.get(0, with_index=True))[0] == {"id": 0, "name": "x0"}
             assert asked.call_count == 2
@@ -258,8 +258,9 @@ def test_look_ups_of_one_turn_are_asked_for_together_and_each_task_gets_its_own(
                     while not on_threads.call_count or on_threads.call_count > 1:
                         on_threads.reset_mock()
                         await asyncio.gather(*map(table.get, range(64)), return_exceptions=True)
+            route = table._plain._route
             keys = [0, 1, "no number", -1, (2, 3), {"id": 4}, *range(5, count)]
-            with mock.patch.object(db._backend, "ask_each", wraps=db._backend.ask_each) as asked:
+            with mock.patch.object(route, "ask_each", wraps=route.ask_each) as asked:
                 tasks = [asyncio.create_task(table.get(key)) for key in keys]
                 await next_turn()
                 tasks[-1].cancel()
@@ -293,7 +294,7 @@ def test_look_ups_that_get_no_answer_together_stay_together(
             if more:
                 await (await other.table(table.name)).alter(add={"note": pa.string()})
             else:
-                monkeypatch.setattr(db._backend, "ask_each", lambda *_: [])
+                monkeypatch.setattr(db._plain._router.cluster, "ask_each", lambda *_: [])
             with mock.patch.object(table._calls, "look_up", wraps=table._calls.look_up) as alone:
                 found = await asyncio.gather(*map(table.get, range(600)))
             assert found == [{"id": key, "name": f"x{key}"} | more for key in range(500)] + [None] * 100
@@ -316,7 +317,7 @@ def test_look_ups_that_share_a_thread_wait_for_no_other_partition_and_hear_why_t
             table = await db.create_table("half_away", SCHEMA, ["id"], partitions=2)
             keys = sorted(range(100), key=table.partition_of, reverse=True)
             with (
-                mock.patch.object(ClusterClient, "ask_each", return_value=[]),
+                mock.patch.object(RemoteReads, "ask_each", return_value=[]),
                 mock.patch.object(marble.Table, "get_many", away),
             ):
                 tasks = [asyncio.create_task(table.get(key)) for key in keys]
@@ -334,7 +335,9 @@ def test_look_ups_that_have_gathered_end_with_the_database(cluster: Cluster) -> 
         db = await marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}")
         table = await db.create_table("gathered", SCHEMA, ["id"])
         assert await table.get(0) is None
-        with mock.patch.object(db._backend, "ask_each", side_effect=[[([0], Future())], answers.closed()]):
+        with mock.patch.object(
+            db._plain._router.cluster, "ask_each", side_effect=[[([0], Future())], answers.closed()]
+        ):
             first, *gathered = [asyncio.create_task(table.get(key)) for key in range(5)]
             await asyncio.create_task(db.close())
             found = await asyncio.gather(*gathered, return_exceptions=True)
@@ -399,57 +402,21 @@ def test_a_cancelled_change_takes_effect_before_the_next_or_never() -> None:
 
 
 @pytest.mark.parametrize("size", [1, calls.AT_ONCE_BYTES_MAX + 1])
-def test_a_cancelled_write_that_is_under_way_holds_up_the_next_change(size: int) -> None:
+def test_a_cancelled_write_that_is_in_flight_holds_up_the_next_change(size: int) -> None:
     async def main() -> None:
-        own, sent, done = Calls(), Future[int](), []
+        own, sending, done = sending_calls(), asyncio.Event(), []
         here = own.here
-        sending = asyncio.Event()
-
-        def send() -> Future[int]:
-            here.tell(sending.set)
-            return sent
-
-        task = asyncio.create_task(own.write(size, send))
+        sent = Pending(lambda _: here.tell(sending.set))
+        task = asyncio.create_task(own.send(lambda: sent, size))
         await sending.wait()
         task.cancel()
         await asyncio.wait([task])
         following = asyncio.create_task(own.change(done.append, "next"))
         await own.run(lambda: None)
         assert done == []
-        sent.set_result(1)
+        sent.finish(1)
         await following
         assert done == ["next"]
-        await own.close(lambda: None)
-
-    run(main)
-
-
-def test_a_cancelled_write_keeps_its_room_until_it_has_ended() -> None:
-    async def main() -> None:
-        own, begun, go_on = Calls(), asyncio.Event(), threading.Event()
-        here = own.here
-
-        def write() -> int:
-            here.tell(begun.set)
-            assert go_on.wait(30)
-            return 1
-
-        def sent() -> Future[int]:
-            answer = Future[int]()
-            answer.set_result(1)
-            return answer
-
-        for _ in range(calls.ALONE_AFTER):
-            await own.write(1, sent)
-        task = asyncio.create_task(own.write(1, Future, write))
-        await begun.wait()
-        task.cancel()
-        await asyncio.wait([task])
-        assert task.cancelled()
-        assert not here.window.is_empty
-        go_on.set()
-        await own.change(lambda: None)  # It comes after what was cancelled.
-        assert here.window.is_empty
         await own.close(lambda: None)
 
     run(main)
@@ -476,20 +443,20 @@ def test_what_a_cancelled_change_failed_with_is_nobody_else_s() -> None:
     run(main)
 
 
-def test_an_engine_that_hangs_leaves_the_outcome_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("marble.database.window.ANSWER_TIMEOUT_S", 0.02)
+def test_a_disk_that_hangs_leaves_the_outcome_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("marble.router.router.EMBEDDED_TIMEOUT_S", 2.0)
 
     async def main() -> None:
-        own = Calls()
-        silent: Future[int] = Future()
-        with pytest.raises(OutcomeUnknownError, match="may still take effect"):
-            await own.write(1, lambda: silent)
-        monkeypatch.undo()  # A busy machine may need longer than that for the next one.
-        silent.set_result(1)
-        answered: Future[int] = Future()
-        answered.set_result(7)
-        assert await own.write(window.BYTES_MAX, lambda: answered) == 7  # The room of the first is free again.
-        await own.close(lambda: None)
+        async with marble.aio.open(tmp_path / "db") as db:
+            table = await db.create_table("hanging", SCHEMA, ["id"])
+            await table.write(rows(0, 1))
+            with (
+                db._plain._router.host.catalog.node._log.appender,
+                pytest.raises(OutcomeUnknownError, match="may still take effect"),
+            ):
+                await table.write(rows(1, 2))
+            assert await table.write(rows(2, 3))
+            assert await table.count_rows() == 3
 
     run(main)
 

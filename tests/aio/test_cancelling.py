@@ -7,7 +7,6 @@ import gc
 import itertools
 import threading
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -15,11 +14,12 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 from aio.conftest import Connect
-from aio.running import cancelled_at, next_turn, own_threads, run, standing, wait_until
+from aio.running import cancelled_at, next_turn, noting, own_threads, run, sending_calls, standing, wait_until
 from server.cluster import SCHEMA, WAIT_S, rows
 
 import marble.aio
-from marble.aio.calls import ALONE_AFTER, AT_ONCE_BYTES_MAX, LONG_THREADS, Calls
+from marble._core.router import Pending
+from marble.aio.calls import LONG_THREADS, Calls
 from marble.errors import MarbleError, UsageError
 from marble.runtime.later import later
 
@@ -29,11 +29,6 @@ Work = Callable[[marble.aio.Database, marble.aio.Table, int], Coroutine[Any, Any
 
 async def write(db: marble.aio.Database, table: marble.aio.Table, first: int) -> None:
     await table.write(rows(first, first + 2))
-
-
-async def write_alone(db: marble.aio.Database, table: marble.aio.Table, first: int) -> None:
-    for _ in range(ALONE_AFTER + 2):
-        await table.write(rows(first, first + 2))
 
 
 async def write_if_absent(db: marble.aio.Database, table: marble.aio.Table, first: int) -> None:
@@ -57,8 +52,8 @@ async def read(db: marble.aio.Database, table: marble.aio.Table, first: int) -> 
             await db.status()
 
 
-@pytest.mark.slow(sample=5)
-@pytest.mark.parametrize("work", [write, write_alone, write_if_absent, transact, read], ids=lambda work: work.__name__)
+@pytest.mark.slow(sample=4)
+@pytest.mark.parametrize("work", [write, write_if_absent, transact, read], ids=lambda work: work.__name__)
 def test_a_call_is_cancelled_wherever_it_waits(connect: Connect, work: Work) -> None:
     async def main() -> None:
         async with connect() as db:
@@ -142,26 +137,22 @@ def test_a_write_right_after_cancelling_waits_for_what_was_cancelled(
     """The cancelled task has not had its turn yet."""
     at_work, go_on = threading.Event(), threading.Event()
 
-    def slow(*_: object) -> Future[int]:
+    def slow(*_: object) -> None:
         at_work.set()
         go_on.wait(WAIT_S)
-        done: Future[int] = Future()
-        done.set_result(1)
-        return done
 
     async def main() -> None:
         async with connect() as db:
             table = await db.create_table("late", SCHEMA, ["id"])
             calls, sent = db._calls, list[bool]()
             begin = {
-                "write": lambda: calls.write(AT_ONCE_BYTES_MAX + 1, slow),
+                "write": lambda: calls.send(lambda: db._plain._router.tasks.call(slow), 1),
                 "delete": lambda: calls.change(slow),
                 "sql": lambda: calls.run_long(lambda: False, slow),
             }
             task = asyncio.create_task(begin[call]())
             await asyncio.to_thread(at_work.wait, WAIT_S)
-            send = table._plain._send_write
-            monkeypatch.setattr(table._plain, "_send_write", lambda batch: sent.append(go_on.is_set()) or send(batch))
+            monkeypatch.setattr(table._plain, "_write_of", lambda _: noting(lambda: sent.append(go_on.is_set())))
             asyncio.get_running_loop().call_soon(go_on.set)
             task.cancel()
             await table.write(rows(0, 1))
@@ -333,21 +324,19 @@ def test_a_directory_that_was_opened_for_nobody_is_free_again(tmp_path: Path) ->
     run(main)
 
 
-def test_who_comes_after_many_that_were_cancelled_waits_once() -> None:
+def test_a_change_waits_for_all_that_were_cancelled() -> None:
     async def main() -> None:
-        own, sent = Calls(), [Future[int]() for _ in range(100)]
-        tasks = [asyncio.create_task(own.write(1, lambda each=each: each)) for each in sent]
+        own, sent = sending_calls(), [Pending() for _ in range(100)]
+        tasks = [asyncio.create_task(own.send(lambda each=each: each, 1)) for each in sent]
         await next_turn()
         for task in tasks:
             task.cancel()
-        with mock.patch.object(own, "wait", wraps=own.wait) as waits:
-            later = asyncio.create_task(own.change(lambda: all(each.done() for each in sent)))
-            for each in sent:
-                await next_turn()
-                each.set_result(1)
-            assert await later
-        assert waits.call_count == 1
-        assert own.is_settled
+        later = asyncio.create_task(own.change(lambda: all(each.done for each in sent)))
+        for each in sent:
+            await next_turn()
+            each.finish(1)
+        assert await later
+        assert not own.has_cancelled
         await own.close(lambda: None)
 
     run(main)

@@ -172,7 +172,7 @@ def test_an_old_position_gets_its_snapshot_beside_a_subscriber_that_has_caught_u
             async with table.changes() as other:
                 indexes = [await table.write(row(number)) for number in range(5)]
                 await take(other, 5)
-                await asyncio.wrap_future(db._router.host.catalog.node.snapshot(0))
+                await asyncio.wrap_future(db._plain._router.host.catalog.node.snapshot(0))
                 with pytest.raises(UsageError, match="not kept"):
                     table._plain.changes(indexes[0])
                 async with table.changes(indexes[0], snapshot=True) as late:

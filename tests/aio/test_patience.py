@@ -16,7 +16,7 @@ from aio.running import run
 from server.cluster import SCHEMA, Cluster, rows
 
 import marble.aio
-from marble.aio import calls, window
+from marble.aio import calls
 from marble.aio.patience import Patience
 from marble.errors import OutcomeUnknownError, UnavailableError, UsageError
 from marble.runtime.deadlines import CalledOff, left_s
@@ -93,9 +93,8 @@ CALLS: dict[str, Callable[[marble.aio.Database, marble.aio.Table], Awaitable[obj
 def test_all_calls_end_when_the_cluster_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, partitions: int | None
 ) -> None:
-    for module, room in [(calls, "THREADS"), (calls, "LONG_THREADS"), (window, "WRITES_MAX")]:
-        monkeypatch.setattr(module, room, 1)
-    monkeypatch.setattr(window, "CONDITIONS_TOLD_MAX", 1)
+    for limit in ("THREADS", "LONG_THREADS", "COMMITS_MAX"):
+        monkeypatch.setattr(calls, limit, 1)
     cluster = Cluster(tmp_path, nodes=1)
     url = f"grpc://{cluster.config.endpoints[1]}"
 

@@ -13,16 +13,14 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from aio.running import run, wait_until
-from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, rows
 
 import marble
 import marble.aio
 from marble.client.changes import RemoteSource
-from marble.client.client import ClusterClient
-from marble.router.subscription import Subscription
 from marble.errors import UnavailableError
 from marble.model.changes import OPERATION
-from marble.transport.stream import openings
+from marble.router.subscription import Subscription
 
 TABLES = 40
 
@@ -142,37 +140,21 @@ def test_without_a_cluster_their_time_runs_at_the_same_time(cluster: Cluster) ->
 
 
 @pytest.mark.parametrize("returns", [True, False], ids=["a leader comes", "none comes"])
-def test_writes_into_many_wait_for_a_leader_with_few_threads(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, returns: bool
-) -> None:
-    monkeypatch.setattr(openings, "OPENING_MAX", 2)
-    leads, seeking, others = threading.Event(), set(), {*threading.enumerate()}
-    locate = ClusterClient._locate
-
-    def seek(backend: ClusterClient, deadline: float, failed: bool) -> Any:
-        if threading.current_thread().name.startswith("marble-put") and not leads.is_set():
-            seeking.add(threading.current_thread())
-            # Without a leader those in front have later writes to wait for.
-            if len(seeking) <= 2:
-                assert leads.wait(WAIT_S)
-            else:
-                raise UnavailableError("no node took the write")
-        return locate(backend, deadline, failed)
-
-    monkeypatch.setattr(ClusterClient, "_locate", seek)
-    with marble.connect(url_of(cluster)) as db:
-        for number in range(10):
-            db.create_table(f"t{number}", SCHEMA, ["id"])
-    with marble.connect(url_of(cluster), timeout_s=WAIT_S if returns else 2) as db:
-        tables = [db.table(f"t{number}") for number in range(10)]
-        try:
+def test_writes_into_many_wait_for_a_leader_with_few_threads(tmp_path: Path, returns: bool) -> None:
+    cluster = Cluster(tmp_path, 1)
+    try:
+        with marble.connect(url_of(cluster)) as db:
+            names = [db.create_table(f"t{number}", SCHEMA, ["id"]).name for number in range(TABLES)]
+        with marble.connect(url_of(cluster), timeout_s=WAIT_S if returns else 2) as db:
+            tables = [db.table(name) for name in names]
+            cluster.stop_node(1)
+            threads = threading.active_count()
             written = [table.write_async(rows(0, 1)) for table in tables]
-            eventually(lambda: len(seeking) >= 2, "the first to look for a leader")
+            assert threading.active_count() < threads + TABLES // 4
             if returns:
-                assert sum(thread.name.startswith("marble-put-t") for thread in {*threading.enumerate()} - others) == 2
-                leads.set()
+                cluster.start_node(1)
                 assert all(each.result(WAIT_S) for each in written)
             else:
-                assert all(isinstance(each.exception(WAIT_S), UnavailableError) for each in written[2:])
-        finally:
-            leads.set()
+                assert all(isinstance(each.exception(WAIT_S), UnavailableError) for each in written)
+    finally:
+        cluster.stop()

@@ -20,7 +20,6 @@ from server.cluster import WAIT_S, Cluster
 
 import marble.aio
 from marble.aio.calls import THREADS, Calls
-from marble.client import client
 from marble.errors import ConditionError, OutcomeUnknownError
 from marble.transport.security.files import Credentials
 
@@ -176,24 +175,20 @@ def test_what_is_lost_with_a_connection_takes_effect_once(
     run(main)
 
 
-def test_a_first_attempt_that_is_late_is_repeated_and_takes_effect_once(
-    relay: Relay, name: str, partitions: int | None, monkeypatch: pytest.MonkeyPatch
+def test_an_attempt_that_is_late_is_repeated_and_takes_effect_once(
+    cluster: Cluster, relay: Relay, name: str, partitions: int | None
 ) -> None:
-    monkeypatch.setattr(client, "FIRST_ATTEMPT_S", 0.01)
-    repeated = []
-    order = client.ClusterClient._insist
-
-    def noted(*args: Any, **kwargs: Any) -> tuple[int, int]:
-        repeated.append(kwargs.get("tried"))
-        return order(*args, **kwargs)
-
     async def main() -> None:
         async with counting(
             marble.aio.connect(f"grpc://{relay.endpoint}", timeout_s=WAIT_S), name, partitions
         ) as counters:
-            monkeypatch.setattr(client.ClusterClient, "_insist", noted)
-            await asyncio.gather(*await counters.begun(TASKS, lambda: relay.set(back=Line(delay_s=0.05))))
-            assert any(tried is not None and tried.unresolved for tried in repeated)
+            tasks = await counters.begun(TASKS, lambda: relay.set(back=Line(delay_s=0.5)))
+            await wait_until(lambda: applied(cluster, name) > TASKS, "a transaction at the node")
+            # As the watchdog ends a stream whose answers are late.
+            for place in counters.db._plain._router.cluster._call_streams._places.values():
+                place.stream.cancel()
+            relay.set(back=Line())
+            await asyncio.gather(*tasks)
             assert await counters.counts() == [2] * TASKS
 
     run(main)
@@ -210,11 +205,12 @@ def test_a_cancelled_one_whose_call_is_lost_is_not_overtaken_by_a_later_write(
             await next_turn()  # It is sent.
             task.cancel()
             await asyncio.wait([task])
-            sent = counters.db._calls._abandoned.latest()
             relay.reset()
             relay.set(there=Line())
-            assert await counters.table.write({"id": 0, "count": 7}) > sent.result(0)
-            assert (await counters.counts())[0] == 7
+            await counters.table.write({"id": 0, "count": 7})
+            zero = await counters.table.partition(counters.table.partition_of(0)) if partitions else counters.table
+            changed = [row async for batch in zero.changes(0, timeout_s=0) for row in batch.to_pylist()]
+            assert [row["count"] for row in changed if row["id"] == 0] == [0, 1, 2, 7]
 
     run(main)
 
@@ -236,7 +232,9 @@ def test_closing_does_not_say_that_nothing_was_done_of_what_was_sent(
 def test_a_session_that_has_ended_costs_no_error(cluster: Cluster, name: str, partitions: int | None) -> None:
     async def main() -> None:
         async with counting(marble.aio.connect(f"grpc://{cluster.config.endpoints[1]}"), name, partitions) as counters:
-            cluster.act(1, "close_session", {"session": counters.db._router.cluster._leader_client.session})
+            for group in counters.db._plain._router._groups.values():
+                if group.changes.session:
+                    group.remote.close_session(group.changes.session)
             await counters.add_to_all()
             assert await counters.counts() == [2] * TASKS
 

@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 from server.conftest import make_cluster
 
-from marble.client.client import ClusterClient
-from marble.database.partitions import Partitions
+from marble.client.group_nodes import GroupNodes
 
 __all__ = ["called", "make_cluster"]
 
@@ -17,21 +16,11 @@ __all__ = ["called", "make_cluster"]
 def called(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Which nodes are called by clients, those of this process too."""
     called: list[str] = []
-    call = ClusterClient._client
+    call = GroupNodes._client
 
-    def watch(backend: ClusterClient, endpoint: str) -> Any:
+    def watch(nodes: GroupNodes, endpoint: str) -> Any:
         called.append(endpoint)
-        return call(backend, endpoint)
+        return call(nodes, endpoint)
 
-    monkeypatch.setattr(ClusterClient, "_client", watch)
+    monkeypatch.setattr(GroupNodes, "_client", watch)
     return called
-
-
-@pytest.fixture
-def long_ways(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Gets the name of each way for batches when it is taken."""
-    taken: list[str] = []
-    for name in ("write", "delete", "get_many"):
-        way = getattr(Partitions, name)
-        monkeypatch.setattr(Partitions, name, lambda *args, name=name, way=way: (taken.append(name), way(*args))[1])
-    return taken

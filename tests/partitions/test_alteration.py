@@ -16,12 +16,11 @@ from server.cluster import WAIT_S, Cluster, eventually
 
 import marble
 from marble.database import Table
-from marble.database import partitions as partitions_module
-from marble.router.joint_alteration import alter_all
 from marble.errors import OutcomeUnknownError, UsageError
 from marble.model.alteration import Alteration
 from marble.model.changes import OPERATION
 from marble.node import float_promises
+from marble.router.joint_alteration import alter_all
 
 SCHEMA = pa.schema([("id", pa.int64()), ("price", pa.int32()), ("city", pa.string())])
 PARTITIONS = 3
@@ -184,7 +183,7 @@ def test_partitions_wait_for_no_alteration_whose_caller_is_gone(
     monkeypatch.setattr(float_promises, "PROMISE_S", 0.5)
     with marble.open(tmp_path) as db:
         table = db.create_table("t", pa.schema([("k", pa.int64()), ("n", pa.int64())]), ["k"], partitions=PARTITIONS)
-        catalog, large = db._partitions.catalog, pa.table({"k": range(20), "n": [2**53 + 1] * 20})
+        catalog, large = db._router.host.catalog, pa.table({"k": range(20), "n": [2**53 + 1] * 20})
         number = catalog.alter_jointly(table.info, 0, None)
         db._router._promise(table.info, number, Alteration(widen=pa.schema([("n", pa.float64())])))
         with pytest.raises(UsageError, match=r"which does not hold every whole number.*altered so at this moment"):
@@ -212,12 +211,12 @@ def test_who_comes_second_takes_no_promise_away_that_a_partition_has_yet_to_keep
         ["k"],
         partitions=2,
     )
-    partitions, before = db._partitions, table.info
+    router, before = db._router, table.info
     first, second = (Alteration(widen=pa.schema([(name, pa.float64())])) for name in "nm")
     asked: list[Alteration] = []
 
     def be_first() -> None:
-        alter_all(partitions.catalog, before, first, partial(partitions._promise, before))
+        alter_all(router.catalog, before, first, partial(router._promise, before))
 
     def ask_all(number: int, floats: Alteration) -> None:
         asked.append(floats)
@@ -228,7 +227,7 @@ def test_who_comes_second_takes_no_promise_away_that_a_partition_has_yet_to_keep
     if comes == "with the next number":
         be_first()
     with pytest.raises(UsageError, match="altered"):
-        alter_all(partitions.catalog, before, second, ask_all)
+        alter_all(router.catalog, before, second, ask_all)
     assert [each.widen.names if each.widen else [] for each in asked] == (
         [["m"]] if comes == "with the same number" else []
     )
@@ -272,10 +271,8 @@ def test_a_partition_that_is_new_follows_all_changes(db: marble.Database) -> Non
     # As `Database.create_table` does, without waiting for the partitions.
     division = marble.model.partitioning.Division(PARTITIONS, ("id",))
     options = marble.model.table_options.DEFAULT_OPTIONS
-    backend = db._backend
-    assert isinstance(backend, marble.database.backend.PartitionedBackend)
-    info = backend.create_partitioned("fresh", SCHEMA, ["id"], options, division)
-    late, table = Table(db._partitions, info), db.table("fresh")
+    info = db._router.create_table("fresh", SCHEMA, ["id"], options, division)
+    late, table = Table(db._router, info), db.table("fresh")
     table.alter(add={"note": pa.int64()}, default={"note": 5})
     late.write(rows(*range(5)))
     assert table.scan(["note"]).to_table().column("note").to_pylist() == [5] * 5
@@ -293,7 +290,7 @@ def test_who_was_away_follows_when_it_is_back(
         away = cluster.follower()
         cluster.stop_node(away)
         with monkeypatch.context() as hasty:
-            hasty.setattr(partitions_module, "READY_TIMEOUT_S", 0.5)
+            hasty.setattr("marble.router.router.READY_TIMEOUT_S", 0.5)
             other = marble.connect(f"grpc://{cluster.config.endpoints[cluster.leader()]}", timeout_s=2)
             with other, pytest.raises(OutcomeUnknownError, match="some partitions may still have the former columns"):
                 other.table("orders").alter(add={"note": pa.int64()}, default={"note": 5})

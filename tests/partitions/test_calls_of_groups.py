@@ -23,6 +23,7 @@ from marble.lsm import payload
 from marble.model.alteration import Alteration
 from marble.model.requests import TableChange
 from marble.transport.link.pool import ClientPool, GroupClients
+from marble.transport.security.files import Credentials
 from marble.transport.wire.acks import Stamp, decode_acks, encode_stamp
 from marble.transport.wire.tables import CALLS
 from marble.types import EntryKind
@@ -99,7 +100,7 @@ def test_a_stream_of_calls_is_refused_if_it_names_a_group_twice(endpoint: str, d
     """Its calls name theirs. Who sends the header means that group by 0, and has to make each call by itself."""
     pool = ClientPool()
     for clients, taken in ((pool, True), (GroupClients(pool, db.table("divided").info.group(0)), False)):
-        streams = CallStreams(clients.get)
+        streams = CallStreams(clients.get, Credentials, lambda: None)
         try:
             assert (streams.at(endpoint) is not None) is taken
         finally:
@@ -109,11 +110,11 @@ def test_a_stream_of_calls_is_refused_if_it_names_a_group_twice(endpoint: str, d
 def test_no_partition_gives_out_ids_of_tables(db: marble.Database) -> None:
     """Group 0 gives the same ones to the next definitions, which that partition would then never get."""
     table = db.table("divided")
-    backend, info = table.partition(0)._backend, table.partition(0).info
+    remote, info = table.partition(0)._route.group.remote, table.partition(0).info
     for act in (
-        lambda: backend.create_table("stray", SCHEMA, ["id"], info.options, False),
-        lambda: backend.alter_table(info, Alteration(pa.record_batch({"stray": [1]}))),
-        lambda: backend.alter_jointly(info, 2, None),
+        lambda: remote.create_table("stray", SCHEMA, ["id"], info.options),
+        lambda: remote.alter_table(info, Alteration(pa.record_batch({"stray": [1]}))),
+        lambda: remote.alter_jointly(info, 2, None),
     ):
         with pytest.raises(marble.UsageError, match="not for one partition: send it without the header marble-group"):
             act()

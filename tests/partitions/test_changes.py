@@ -52,12 +52,12 @@ def test_partitions_that_begin_after_another_has_failed_are_ended(
     table: marble.Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     all_begin, failed = threading.Barrier(PARTITIONS), threading.Event()
-    first = table._backend.part(table.info, 0).backend
+    first = table._router.host.replica(table.info.group(0))
     closed: list[int] = []
 
-    def changes(backend: LocalReplica, _: object) -> object:
+    def changes(replica: LocalReplica, *_: object) -> object:
         all_begin.wait(30)
-        if backend is first:
+        if replica is first:
             raise marble.UnavailableError("not now")
         assert failed.wait(30)
         return SimpleNamespace(close=lambda: closed.append(1))

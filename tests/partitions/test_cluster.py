@@ -6,7 +6,6 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from itertools import chain, repeat
 from types import SimpleNamespace
 
@@ -16,19 +15,14 @@ import pytest
 from server.cluster import SCHEMA, Cluster, Writer, eventually, refused, rows
 
 import marble
-from marble.client.client import ClientOptions, RemotePartition
-from marble.client.endpoints import Presence
 from marble.commands.cli import main
 from marble.commands.demo.processes import find_free_ports
 from marble.errors import UnavailableError, UsageError
 from marble.lsm.catalog import Catalog
 from marble.model.partitioning import Partitioning, group_of
-from marble.model.requests import TableChange
 from marble.model.schema import TableInfo
 from marble.server.change_streams import not_held
-from marble.transport.security.files import PLAIN
 from marble.transport.wire.calls import GROUP_HEADER
-from marble.types import EntryKind
 
 Make = Callable[..., Cluster]
 
@@ -105,13 +99,12 @@ def test_a_partition_is_found_after_all_nodes_that_it_had_are_gone(cluster: Clus
     """Who has held a connection to it for long knows only those; where the others are, all partitions know together."""
     table = db.create_table("orders", SCHEMA, ["id"], partitions=2)
     table.write(rows(0, 50))
-    options = ClientOptions(5.0, replace(PLAIN, headers=((GROUP_HEADER, str(table.info.group(0))),)))
-    drop_one = TableChange(EntryKind.DELETE, table.info, rows(0, 1).select(["id"]))
-    for ask in (lambda part: part.find("orders"), lambda part: part.change([drop_one]).result()):
-        gone = f"127.0.0.1:{find_free_ports(1)[0]}"
-        part = RemotePartition([gone], options, presence=Presence(cluster.config.endpoints.values))
-        assert ask(part)
-        part.close()
+    for ask in (lambda table: table.get(0), lambda table: table.delete(0)):
+        with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as other:
+            table, gone = other.table("orders"), f"127.0.0.1:{find_free_ports(1)[0]}"
+            tracker = other._router.partitions(table.info).group(table.partition_of(0)).remote._tracker
+            tracker.given, tracker.learnt = (gone,), ()
+            assert ask(table)
 
 
 @pytest.mark.slow

@@ -119,7 +119,7 @@ def test_no_lease_waits_while_another_one_looks_its_table_up(tmp_path: Path) -> 
     with marble.open(tmp_path) as db, ThreadPoolExecutor(2) as threads:
         info = db.create_table("t", SCHEMA, ["id"], partitions=2).info
         keepers = [
-            PartitionLeases(db._partitions, info.name, lambda: (both.wait(), info)[1], number) for number in range(2)
+            PartitionLeases(db._router, info.name, lambda: (both.wait(), info)[1], number) for number in range(2)
         ]
         assert list(threads.map(lambda keeper: keeper.place, keepers)) == [(info.home, 0), (info.home, 1)]
 

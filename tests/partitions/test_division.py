@@ -10,9 +10,9 @@ import pyarrow as pa
 import pytest
 
 from marble._core.rows import KeyCodec
+from marble.errors import UsageError
 from marble.router import merging
 from marble.router.merging import merged
-from marble.errors import UsageError
 
 SCHEMA = pa.schema([("word", pa.string()), ("number", pa.int64())])
 

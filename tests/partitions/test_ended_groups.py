@@ -33,7 +33,7 @@ def test_tables_that_come_and_go_cost_a_node_nothing(make_cluster: Callable[...,
     for server in cluster.servers.values():
         running = server._running
         assert len(running.groups._services) <= 4
-        assert len(running.partitions.replicas._known) <= 5
+        assert len(server.database._router.host._replicas) <= 5
 
 
 @pytest.mark.slow

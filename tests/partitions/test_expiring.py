@@ -15,9 +15,9 @@ import pytest
 from server.cluster import Cluster, eventually
 
 import marble
-from marble.router.positions import log_index
 from marble.errors import UnavailableError, UsageError
 from marble.node.quiet_partitions import MOVED_MAX, QuietPartitions
+from marble.router.positions import log_index
 
 SCHEMA = pa.schema([("id", pa.int64()), ("at", pa.timestamp("us", "UTC"))])
 SECOND = 1_000_000

@@ -16,9 +16,8 @@ from server.cluster import Cluster, eventually
 import marble
 from marble.config import SqlConfig
 from marble.model.requests import TableChange
-from marble.model.schema import TableInfo
 from marble.server.caller_partitions import TIMEOUT_S, CallerPartitions
-from marble.server.sql_caller import Caller
+from marble.server.sql_caller import _CallerRoute
 from marble.transport.security.files import Credentials
 from marble.types import EntryKind
 
@@ -114,14 +113,14 @@ def test_rows_of_parameters_may_change_one_row_again(cursor: adbc.Cursor, db: ma
 def test_a_call_that_has_changed_rows_does_not_say_that_it_may_be_repeated(
     cursor: adbc.Cursor, db: marble.Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read = Caller.get_many_indexed
+    read = _CallerRoute.get_many_indexed
 
-    def of_one(self: Caller, table: TableInfo, keys: pa.RecordBatch, *rest: Any) -> tuple[pa.RecordBatch, int]:
+    def of_one(self: _CallerRoute, keys: pa.RecordBatch, *rest: Any) -> tuple[pa.RecordBatch, int]:
         if keys["customer"][0].as_py() == 3:
             raise marble.UnavailableError("no leader")
-        return read(self, table, keys, *rest)
+        return read(self, keys, *rest)
 
-    monkeypatch.setattr(Caller, "get_many_indexed", of_one)
+    monkeypatch.setattr(_CallerRoute, "get_many_indexed", of_one)
     text = "update orders set price = price + 1 where customer = ? and id = 1"
     with pytest.raises(adbc.Error, match="no leader") as refusal:
         cursor.executemany(text, [(3,), (2,)])
@@ -264,14 +263,14 @@ def test_a_partition_that_is_gone_holds_nobody_up(hasty: Cluster) -> None:
 def test_a_call_that_meets_the_stop_of_its_node_may_be_repeated_elsewhere(
     db: marble.Database, cluster: Cluster, keys: range, has_written: bool
 ) -> None:
-    callers = CallerPartitions(cluster.servers[1].database._backend, Credentials, TIMEOUT_S)
+    callers = CallerPartitions(cluster.servers[1].backend, Credentials, TIMEOUT_S)
     info, rows = db.table("orders").info, MANY.take(list(keys)).combine_chunks().to_batches()[0]
-    with callers.of(None) as tables:
+    with callers.of(None) as router:
         if has_written:
-            tables.write(info, rows).result(20)
+            router.run(router.route(info).change_rows(EntryKind.WRITE, rows))
         callers.stop()
-        assert tables._closed.is_set(), "it would wait, and the node's stop for it"
+        assert router._closed.is_set(), "it would wait, and the node's stop for it"
         with pytest.raises(marble.UnavailableError, match="the node stops"):
-            tables.write(info, rows).result(20)
+            router.run(router.route(info).change_rows(EntryKind.WRITE, rows))
         with pytest.raises(marble.UnavailableError, match="the node stops"):
-            tables.change([TableChange(EntryKind.WRITE, info, rows)]).result(20)
+            router.run(router.change([TableChange(EntryKind.WRITE, info, rows)]))

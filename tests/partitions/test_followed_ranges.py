@@ -14,7 +14,6 @@ import pytest
 
 from marble._core.raft import Proposal, build_entries
 from marble._core.rows import KeyCodec
-from marble.database.partitions import Partitions
 from marble.database.range_changes import FollowedKeys
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -24,6 +23,7 @@ from marble.model.key_ranges import KeyRanges, KeySpan
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.schema import TableInfo
 from marble.node.changes import ChangeCursor
+from marble.router.router import Router
 from marble.testing.changes import SmallReads
 from marble.testing.range_reader import RangeReader, Replica, WrittenValues
 from marble.types import INDEX_MAX, EntryKind
@@ -201,14 +201,15 @@ def test_who_follows_has_the_table_at_every_step_of_a_split(first: int) -> None:
 
 
 class Followed:
-    """A `Partitions` at which something happens whenever it is asked."""
+    """A `Router` at which something happens whenever it is asked."""
 
     timeout_s = None
 
     def __init__(self, groups: Groups) -> None:
         self.groups = groups
+        self.key_routing = self
 
-    def changes(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, ChangeCursor]:
+    def subscribe(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, ChangeCursor]:
         begun: dict[int, ChangeCursor] = {}
         for number, request in requests.items():
             group = group_of(ORIGIN, number)
@@ -219,7 +220,7 @@ class Followed:
             self._go_on()
         return begun
 
-    def ranges_after(self, table: TableInfo, splits: int) -> KeyRanges:
+    def after(self, table: TableInfo, splits: int) -> KeyRanges:
         found = self.groups.ranges()
         self._go_on()
         return found
@@ -239,7 +240,7 @@ def read(
 ) -> tuple[Seen, Position]:
     """What there is now, of partitions in any order, or so many steps of that."""
     ends = [None if until is None else until[number] for number in range(PARTITIONS)]
-    keys = FollowedKeys(cast(Partitions, Followed(groups)), groups.table, ends, 0, False, False)
+    keys = FollowedKeys(cast(Router, Followed(groups)), groups.table, ends, 0, False, False)
     followed, seen = FollowedRanges(since), Seen()
     streams = keys.begin_all(followed.first())
     while streams and steps != 0:
@@ -291,7 +292,7 @@ def test_from_now_on_means_so_while_ranges_split() -> None:
         for _ in range(groups.random.randrange(200)):
             groups.happen()
         before = {key: len(done) for key, done in groups.done.items()}
-        keys = FollowedKeys(cast(Partitions, Followed(groups)), groups.table, [None] * PARTITIONS, None, False, False)
+        keys = FollowedKeys(cast(Router, Followed(groups)), groups.table, [None] * PARTITIONS, None, False, False)
         position = BEGINNING | {number: stream.index for number, stream in keys.begin_now().items()}
         begun = {key: len(done) for key, done in groups.done.items()}
         for _ in range(groups.random.randrange(100)):

@@ -15,10 +15,10 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 import marble
 from marble._core.threads import acquired
 from marble.database import beginnings
-from marble.database.partitions import Partitions
-from marble.router.subscription import Subscription
 from marble.errors import UnavailableError, UsageError
-from marble.model.changes import NOT_KEPT, ChangesRequest
+from marble.model.changes import ChangesRequest
+from marble.router.router import Router
+from marble.router.subscription import Subscription
 from marble.runtime.deadlines import left_s
 
 FOLLOWERS = 8
@@ -56,7 +56,7 @@ def test_who_comes_while_partitions_are_asked_shares_the_next_question(
             since = changes.index if resumes else None
         come.clear()
         answered, goes_on, asked = threading.Event(), threading.Event(), []
-        begin, ask = Partitions.changes, Subscription._begin
+        begin, ask = Router.subscribe, Subscription._begin
 
         def held(*args: Any) -> Any:
             streams = begin(*args)
@@ -68,7 +68,7 @@ def test_who_comes_while_partitions_are_asked_shares_the_next_question(
             asked.append(subscription)
             return ask(subscription)
 
-        monkeypatch.setattr(Partitions, "changes", held)
+        monkeypatch.setattr(Router, "subscribe", held)
         first = threads.submit(table.changes, since)
         assert answered.wait(WAIT_S)
         table.write(rows(10, 20))
@@ -95,7 +95,7 @@ class Away:
         self.fails = threading.Event()
         self.times_s: list[float] = []
 
-    def changes(self, _: object, __: Mapping[int, ChangesRequest]) -> None:
+    def subscribe(self, _: object, __: Mapping[int, ChangesRequest]) -> None:
         self.times_s.append(left_s(math.inf))
         assert self.fails.wait(WAIT_S)
         raise UnavailableError("away")
@@ -139,7 +139,7 @@ def test_who_has_shared_a_beginning_keeps_his_place_before_his_first_step(
             try:
                 table.changes(since=begun).close()
             except UsageError as error:
-                return NOT_KEPT in str(error)
+                return "not kept any more" in str(error)
             return False
 
         eventually(is_forgotten, "a log without that place")

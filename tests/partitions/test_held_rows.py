@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -15,15 +15,16 @@ from server.cluster import Cluster, eventually
 
 import marble
 from marble._core.raft import Proposal
-from marble.client import call_streams, leader_client, small_reads
-from marble.database import joint_changes
+from marble._core.router import Pending
+from marble.client import call_streams, leader_client, small_reads, watchdog
 from marble.errors import UnavailableError
 from marble.lsm import payload
-from marble.model.joint_changes import Answer, Steps, carried_out
+from marble.model.joint_changes import Steps
 from marble.node import joint_changes as finishing
 from marble.node.node import Node
 from marble.replica.futures import Offer, OfferStream, promise
-from marble.transport.stream import limits
+from marble.router import two_phase
+from marble.router.tasks import Tasks
 from marble.types import EntryKind
 
 ACCOUNTS = pa.schema([("owner", pa.int64()), ("money", pa.int64())])
@@ -47,17 +48,16 @@ class Bank:
     def pay(self, meanwhile: Callable[[], None]) -> None:
         """Give 10 to `held` and to `other`; `meanwhile` runs while the first one's row is held."""
 
-        def interrupted(transaction: int, groups: Mapping[int, object]) -> Generator[Steps, Sequence[Answer], Any]:
-            steps = carried_out(transaction, groups)
-            answers = yield next(steps)
-            meanwhile()
-            try:
-                while True:
-                    answers = yield steps.send(answers)
-            except StopIteration as end:
-                return end.value
+        take = two_phase._take
 
-        self.monkeypatch.setattr(joint_changes, "carried_out", interrupted)
+        def interrupted(parts: Mapping[int, Any], steps: Steps, tasks: Tasks) -> Generator[Pending, None, Any]:
+            self.monkeypatch.setattr(two_phase, "_take", take)
+            taken = yield from take(parts, steps, tasks)
+            yield (called := tasks.call(meanwhile))  # The thread that delivers answers must not block.
+            called.result()
+            return taken
+
+        self.monkeypatch.setattr(two_phase, "_take", interrupted)
         with self.db.transaction() as t:
             for owner in (self.held, self.other):
                 t.add("accounts", owner, {"money": 10})
@@ -78,7 +78,7 @@ def bank(make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setattr(call_streams, "SILENT_S", NEVER_S)
         monkeypatch.setattr(leader_client, "FIRST_ATTEMPT_S", NEVER_S)
         monkeypatch.setattr(leader_client, "ATTEMPT_TIMEOUT_S", NEVER_S)
-        monkeypatch.setattr(limits, "SILENCE_MAX_S", NEVER_S)
+        monkeypatch.setattr(watchdog, "SILENCE_MAX_S", NEVER_S)
         own = cluster.servers[1].database
         yield Bank(db, running.node, own, accounts.info.group(0), first[0], first[1], second[0], monkeypatch)
 
@@ -211,7 +211,6 @@ def test_nothing_is_held_anew_that_somebody_waits_for(bank: Bank) -> None:
                 t.add(accounts, owner, {"money": 1})
 
     def call() -> None:
-        bank.monkeypatch.setattr(joint_changes, "carried_out", carried_out)
         for each in (lambda: bank.db.table("accounts").alter(add={"note": pa.string()}), pay_others):
             calls.append(pool.submit(each))
             # The client holds further changes back while two messages are unanswered.

@@ -11,11 +11,11 @@ import pytest
 from server.cluster import SCHEMA, Cluster, rows
 
 import marble
-from marble.client.client import ClusterClient
-from marble.router.held_states import HeldStates
+from marble.client.remote_reads import RemoteReads
 from marble.errors import UnavailableError
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
+from marble.router.held_states import HeldStates
 
 PARTITIONS = 8
 
@@ -29,16 +29,16 @@ def db(make_cluster: Callable[..., Cluster]) -> Iterator[marble.Database]:
 
 
 @pytest.fixture
-def held(monkeypatch: pytest.MonkeyPatch) -> list[ClusterClient]:
+def held(monkeypatch: pytest.MonkeyPatch) -> list[RemoteReads]:
     """Whose state was held, each time."""
-    asked: list[ClusterClient] = []
-    hold = ClusterClient.hold
+    asked: list[RemoteReads] = []
+    hold = RemoteReads.hold
 
-    def noted(backend: ClusterClient, tables: Sequence[Any], query: ExitStack) -> Any:
-        asked.append(backend)
-        return hold(backend, tables, query)
+    def noted(remote: RemoteReads, tables: Sequence[Any], query: ExitStack) -> Any:
+        asked.append(remote)
+        return hold(remote, tables, query)
 
-    monkeypatch.setattr(ClusterClient, "hold", noted)
+    monkeypatch.setattr(RemoteReads, "hold", noted)
     return asked
 
 
@@ -54,7 +54,7 @@ def held(monkeypatch: pytest.MonkeyPatch) -> list[ClusterClient]:
     ],
 )
 def test_only_what_is_read_twice_is_held(
-    db: marble.Database, held: list[ClusterClient], text: str, partitions: int
+    db: marble.Database, held: list[RemoteReads], text: str, partitions: int
 ) -> None:
     assert db.sql(text).to_pylist() == [{"name": "x5"}]
     assert len(held) == len({*held}) == partitions
@@ -62,13 +62,13 @@ def test_only_what_is_read_twice_is_held(
 
 def test_partitions_are_held_side_by_side(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
     together = threading.Barrier(PARTITIONS)
-    hold = ClusterClient.hold
+    hold = RemoteReads.hold
 
-    def met(backend: ClusterClient, tables: Sequence[Any], query: ExitStack) -> Any:
+    def met(remote: RemoteReads, tables: Sequence[Any], query: ExitStack) -> Any:
         together.wait(30)
-        return hold(backend, tables, query)
+        return hold(remote, tables, query)
 
-    monkeypatch.setattr(ClusterClient, "hold", met)
+    monkeypatch.setattr(RemoteReads, "hold", met)
     assert db.sql("select count(*) as n from events a join events b using (id)").to_pylist() == [{"n": 100}]
 
 
@@ -76,13 +76,16 @@ def test_a_partition_is_asked_again_if_it_could_not_be_held() -> None:
     class Hasty:
         asked = 0
 
+        def read(self, read: Callable[[Any], object]) -> object:
+            return read(self)
+
         def hold(self, tables: Sequence[TableInfo], query: ExitStack) -> Callable[..., str]:
             self.asked += 1
             if self.asked == 1:
                 raise UnavailableError("nobody leads")
             return lambda table, request: f"state {self.asked}"
 
-    backend, states, table = cast(Any, Hasty()), HeldStates(ExitStack()), TableInfo(1, "events", SCHEMA, ("id",))
+    group, states, table = cast(Any, Hasty()), HeldStates(ExitStack()), TableInfo(1, "events", SCHEMA, ("id",))
     with pytest.raises(UnavailableError):
-        states.scan(backend, table, ScanRequest(), lambda: [table])
-    assert [states.scan(backend, table, ScanRequest(), lambda: [table]) for _ in range(3)] == ["state 2"] * 3
+        states.scan(group, table, ScanRequest(), lambda: [table])
+    assert [states.scan(group, table, ScanRequest(), lambda: [table]) for _ in range(3)] == ["state 2"] * 3

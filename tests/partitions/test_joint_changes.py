@@ -16,11 +16,10 @@ from server.cluster import Cluster
 
 import marble
 import marble.aio
-from marble.database import joint_changes
-from marble.database.read_arguments import JointBackend
-from marble.database.partitions import Partitions
 from marble.errors import ConditionError, UsageError
 from marble.model.joint_changes import Answer, JointStep, StepKind, Steps, carried_out
+from marble.router import two_phase
+from marble.runtime.deadlines import within
 
 ACCOUNTS = pa.schema([("owner", pa.int64()), ("money", pa.int64())])
 OWNERS = range(20)
@@ -53,6 +52,11 @@ def pay(db: marble.Database, giver: int, taker: int, amount: int) -> None:
         t.require("accounts", giver, at_least={"money": amount})
         t.add("accounts", giver, {"money": -amount})
         t.add("accounts", taker, {"money": amount})
+
+
+def take(table: marble.Table, step: JointStep) -> None:
+    """Send `step` to partition 0."""
+    table._router.run(two_phase.GroupPart(table.partition(0)._route.group, None).step(step))
 
 
 def money(table: marble.Table, at: str | None = "now") -> list[int]:
@@ -183,7 +187,7 @@ def test_what_somebody_left_is_finished(
         raise Gone
 
     with monkeypatch.context() as patched:
-        patched.setattr(joint_changes, "carried_out", leave)
+        patched.setattr(two_phase, "carried_out", leave)
         with pytest.raises(Gone):
             pay(db, first, 19, 10)
     begun = time.monotonic()
@@ -247,7 +251,6 @@ def test_what_only_deletes_does_so_in_all_partitions_or_none(make_cluster: Calla
         away = next(place for place in db.partitions("accounts") if place.nodes == (cluster.follower(),))
         left = [owner for owner in OWNERS if table.partition_of(owner) != away.number]
         cluster.stop_node(away.nodes[0])
-        db._router.timeout_s = db._partitions._write_s = 1.0
 
         def delete() -> None:
             if how == "sql":
@@ -256,9 +259,8 @@ def test_what_only_deletes_does_so_in_all_partitions_or_none(make_cluster: Calla
             with db.transaction() as together:
                 together.delete_range(table, between=(None, None))
 
-        with pytest.raises((marble.UnavailableError, marble.OutcomeUnknownError)):
+        with pytest.raises((marble.UnavailableError, marble.OutcomeUnknownError)), within(1.0):
             delete()
-        db._router.timeout_s = 30.0
         assert table.get_many(left)["money"].to_pylist() == [MONEY] * len(left)
 
 
@@ -287,13 +289,9 @@ def test_asyncio_has_them_too(tmp_path: Path) -> None:
 @pytest.mark.parametrize("db", ["cluster"], indirect=True)
 @pytest.mark.parametrize("accounts", ["hashes"], indirect=True)
 def test_clients_do_not_take_the_steps_of_leaders(accounts: marble.Table) -> None:
-    partitions = accounts._backend
-    assert isinstance(partitions, Partitions)
-    group = partitions.part(accounts.info, 0).backend
-    assert isinstance(group, JointBackend)
     for step in (StepKind.ASK, StepKind.FORGET, StepKind.TELL):
         with pytest.raises(UsageError, match="one that leaders take"):
-            group.change_jointly(JointStep(step, 7))
+            take(accounts, JointStep(step, 7))
 
 
 @pytest.mark.parametrize("db", ["cluster"], indirect=True)
@@ -305,21 +303,29 @@ def test_a_step_without_its_times_or_with_no_groups_is_refused(accounts: marble.
         JointStep(StepKind.MAKE, 7),
     ):
         with pytest.raises(UsageError, match=r"takes (two times|one time)"):
-            accounts.partition(0)._backend.change_jointly(step)
+            take(accounts, step)
 
 
 @pytest.mark.slow(sample=1)
-@pytest.mark.parametrize("error", [UsageError("the database is closed"), RuntimeError("can't start new thread")])
-def test_what_is_decided_is_reported_as_made_whatever_becomes_of_its_caller(
-    db: marble.Database, monkeypatch: pytest.MonkeyPatch, error: Exception
+def test_a_commit_is_reported_although_the_caller_cannot_tell_the_other_partitions(
+    db: marble.Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(_: Partitions) -> None:
-        raise error
+    def closing(
+        transaction: int, groups: Mapping[int, two_phase.GroupPart]
+    ) -> Generator[Steps, Sequence[Answer], bool]:
+        carried = carried_out(transaction, groups)
+        orders = next(carried)
+        while orders[0][1].kind is not StepKind.MAKE:
+            orders = carried.send((yield orders))
+        for part in groups.values():
+            part.group.refuse(UsageError("the database is closed"))
+        with pytest.raises(StopIteration) as end:
+            carried.send((yield orders))
+        return end.value.value
 
     table = db.create_table("accounts", ACCOUNTS, ["owner"], partitions=3)
-    with monkeypatch.context() as patch:
-        patch.setattr(Partitions, "_threads", refuse)
-        table.write([{"owner": owner, "money": 1} for owner in OWNERS], if_absent=True)
+    monkeypatch.setattr(two_phase, "carried_out", closing)
+    table.write([{"owner": owner, "money": 1} for owner in OWNERS], if_absent=True)
     assert money(table) == [1] * len(OWNERS)
 
 
@@ -336,7 +342,7 @@ def test_no_drop_takes_a_decision_away(db: marble.Database, monkeypatch: pytest.
         return True
 
     tables = {name: db.create_table(name, ACCOUNTS, ["owner"], partitions=2) for name in ("first", "second")}
-    monkeypatch.setattr(joint_changes, "carried_out", unheard)
+    monkeypatch.setattr(two_phase, "carried_out", unheard)
     with db.transaction() as t:
         for table in tables.values():
             t.write(table, [{"owner": owner, "money": 1} for owner in OWNERS])

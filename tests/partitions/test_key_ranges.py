@@ -22,7 +22,6 @@ import marble
 from marble._core.raft import Proposal, build_entries
 from marble._core.rows import KeyCodec
 from marble.backup.operations import backup, restore
-from marble.database.partitions import Partitions
 from marble.errors import CorruptionError, MovedError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -35,6 +34,7 @@ from marble.node.engine import Engine
 from marble.node.hosted_groups import HostedGroups
 from marble.node.inbox import Inbox
 from marble.placement.range_splits import RangeSplits
+from marble.router.partitioned import PartitionedRoute
 from marble.runtime.env import SystemFiles
 from marble.types import EntryKind
 
@@ -344,7 +344,7 @@ def test_rows_are_counted_once_while_ranges_split_and_not_fetched_after_that(
         table = (other if remote else db).table("events")
         table.write(some_rows([*range(2000)], 1))
         eventually(has_split, "two splits", WAIT_S)
-        monkeypatch.delattr(Partitions, "scan")
+        monkeypatch.delattr(PartitionedRoute, "scan")
         table.delete([0, 1999])
         assert table.count_rows() == 1998
 
@@ -354,7 +354,7 @@ def test_rows_that_move_while_they_are_counted_are_not_missed(
 ) -> None:
     table, count = (
         db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2),
-        Partitions._count,
+        PartitionedRoute._count,
     )
     counted = []
 
@@ -365,7 +365,7 @@ def test_rows_that_move_while_they_are_counted_are_not_missed(
         return counted[-1]
 
     table.write(some_rows([*range(10)], 1))
-    monkeypatch.setattr(Partitions, "_count", after_a_split)
+    monkeypatch.setattr(PartitionedRoute, "_count", after_a_split)
     assert table.count_rows() == 10
     assert 0 < counted[0] < 10
 
@@ -386,44 +386,35 @@ def test_a_partition_that_was_known_before_takes_no_keys_that_have_moved(cluster
 
 @pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("remote", [False, True], ids=["serving", "remote"])
-def test_single_rows_take_the_short_ways_wherever_their_keys_have_moved(
-    cluster: Cluster, db: marble.Database, long_ways: list[str], remote: bool
+def test_single_rows_are_found_wherever_their_keys_have_moved(
+    cluster: Cluster, db: marble.Database, remote: bool
 ) -> None:
 
-    def all_go_the_short_way() -> bool:
-        long_ways.clear()
+    def go_round() -> bool:
         for key in (0, 999):
             n = next(counted)
             known.write(some_rows([key], n))
             assert known.get(key)["n"] == table.scan(between=(key, key)).to_table()["n"][0].as_py() == n
             known.delete(key)
             assert known.get(key) is None
-        return not long_ways
+        return True
 
     counted = itertools.count(2)
     table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values()), timeout_s=WAIT_S) as other:
         known = (other if remote else db).table("events")
-        eventually(all_go_the_short_way, "a round without the long ways")
+        go_round()
         table.write(some_rows([*range(1000)], 1))
-        eventually(lambda: all_go_the_short_way() and len(ranges(db).starts) == 2, "such a round after a split")
+        eventually(lambda: go_round() and len(ranges(db).starts) == 2, "a split")
+        go_round()
 
 
-def test_a_delete_that_one_range_has_done_is_not_called_undone(
-    db: marble.Database, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_delete_that_one_range_has_done_is_not_called_undone(db: marble.Database) -> None:
     table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
     table.write(some_rows([*range(1000)], 1))
     eventually(lambda: len(ranges(db).starts) == 2, "a split", WAIT_S)
     assert table.get_many([999])["n"].to_pylist() == [1]
-    part = Partitions.part
-
-    def first_alone(partitions: Partitions, info: TableInfo, number: int, *more: Any) -> Any:
-        if number:
-            raise UnavailableError("it cannot be reached")
-        return part(partitions, info, number, *more)
-
-    monkeypatch.setattr(Partitions, "part", first_alone)
+    table.partition(1)._route.group.refuse(UnavailableError("it cannot be reached"))
     with pytest.raises(OutcomeUnknownError, match="1 of 2 partitions"):
         table.delete([0, 999])
     assert table.get(0) is None
@@ -544,11 +535,11 @@ def test_a_statement_finds_keys_that_have_moved_since_it_divided_them(
         table.write(some_rows([*range(400)], 1))
         eventually(lambda: len(ranges(db).starts) == 2, "a split", WAIT_S)
 
-        def as_before(_: Partitions, info: TableInfo, rows: pa.RecordBatch) -> list[pa.RecordBatch]:
+        def as_before(_: PartitionedRoute, rows: pa.RecordBatch) -> list[pa.RecordBatch]:
             monkeypatch.undo()
             return [rows]
 
-        monkeypatch.setattr(Partitions, "divide", as_before)
+        monkeypatch.setattr(PartitionedRoute, "divide", as_before)
         db.sql(text)
         assert table.get_many([0, 1, 399])["n"].to_pylist() == [2, 1, 2]
 

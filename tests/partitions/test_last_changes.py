@@ -5,18 +5,19 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pytest
 from server.cluster import PATIENT, SCHEMA, Cluster, eventually, rows
 
 import marble
-from marble.router.subscription import Subscription
 from marble.errors import UsageError
 from marble.model.changes import ChangesRequest
 from marble.node import partition_groups
 from marble.node.local_replica import LocalReplica
 from marble.node.node import Node
+from marble.router.subscription import Subscription
 
 PARTITIONS = 3
 
@@ -111,15 +112,15 @@ def test_one_who_begins_while_the_last_changes_go_is_told_of_the_drop_and_not_to
         if found == "ended":
             write_and_drop(table, db, [node])
 
-        def begin_late(backend: LocalReplica, request: ChangesRequest) -> Subscription:
-            monkeypatch.delattr(LocalReplica, "changes")
+        def begin_late(backend: LocalReplica, request: ChangesRequest, failover: Any) -> Subscription:
+            monkeypatch.undo()
             if found == "running":
                 write_and_drop(table, db, [node])
             node._engine.partitions._dropped_ticks = 0
             eventually(lambda: node.dropped_machine(backend.group) is None, "the end of what was kept")
-            return backend.changes(request)
+            return backend.changes(request, failover)
 
-        monkeypatch.setattr(LocalReplica, "changes", begin_late, raising=False)
+        monkeypatch.setattr(LocalReplica, "changes", begin_late)
         with pytest.raises(UsageError, match="dropped"):
             table.changes(since=position)
 

@@ -11,6 +11,7 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 import marble
 from marble.commands.cli import main
 from marble.logstore.log import Log
+from marble.lsm import payload
 from marble.replica import log_length
 from marble.types import EntryKind
 
@@ -78,7 +79,8 @@ def write_behind_undecided(cluster: Cluster, db: marble.Database, nbytes: int) -
     replica = backend.replica_of(pair.info.group(0))
     [info] = replica.tables()
     cluster.stop_node(follower)
-    replica.write(info, pa.record_batch({"id": [10], "name": ["u" * nbytes]}, info.schema))
+    row = pa.record_batch({"id": [10], "name": ["u" * nbytes]}, info.schema)
+    replica.propose(EntryKind.WRITE, info.id, payload.encode_rows(row))
     for _ in range(200):
         plain.write({"id": 0, "name": "x" * 20_000})
     return place.leader, follower, backend.node.log

@@ -15,9 +15,9 @@ import pytest
 from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
-from marble.client import client
-from marble.database.partitions import Partitions
+from marble.client.remote_reads import RemoteReads
 from marble.errors import UnavailableError, UsageError
+from marble.router.tasks import Tasks
 from marble.server import client_streams
 
 PARTITIONS = 6
@@ -55,8 +55,10 @@ Shortly = Callable[..., list[dict[str, Any]]]
 def shortly(monkeypatch: pytest.MonkeyPatch) -> Shortly:
     """Gives what a look-up finds that asks no partition by itself. The first ones have no streams yet."""
     alone: list[object] = []
-    each = Partitions._each
-    monkeypatch.setattr(Partitions, "_each", lambda self, act, some: (alone.extend(some), each(self, act, some))[1])
+    each = Tasks.each
+    monkeypatch.setattr(
+        Tasks, "each", lambda self, act, some, *more: alone.extend(some) or each(self, act, some, *more)
+    )
 
     def look_up(table: marble.Table, keys: object, **options: Any) -> list[dict[str, Any]]:
         def attempt() -> list[dict[str, Any]] | None:
@@ -131,7 +133,7 @@ def test_a_node_that_is_left_alone_gives_rows_only_to_who_asks_for_its_own(
         cluster.stop_node(other)
     assert shortly(table, KEYS, consistency="local") == found
     # It would look for other nodes for as long as a call may take.
-    monkeypatch.setattr(client.ClusterClient, "_look_up", refuse)
+    monkeypatch.setattr(RemoteReads, "get_many", refuse)
     with pytest.raises(UnavailableError):
         table.get_many(KEYS)
 

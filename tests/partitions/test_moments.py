@@ -15,8 +15,7 @@ from server.cluster import PATIENT, Cluster, refused
 
 import marble
 from marble._core.raft import Proposal, build_entries, concat_entries
-from marble.client.client import ClusterClient
-from marble.database.partitions import CALLS_MAX, MOMENT_AHEAD_US
+from marble.client.remote_reads import RemoteReads
 from marble.errors import NotLeaderError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
@@ -27,6 +26,8 @@ from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.node.local_replica import LocalReplica
 from marble.replica.cluster_clock import NodeClocks
+from marble.router.partition_reads import MOMENT_AHEAD_US
+from marble.router.tasks import CALLS_MAX
 from marble.types import EntryKind
 
 SCHEMA = pa.schema([("id", pa.int64()), ("n", pa.int64())])
@@ -175,13 +176,13 @@ def test_who_writes_one_row_after_the_other_is_never_seen_out_of_order(db: marbl
 def test_many_partitions_cost_no_thread_each(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin, threads = ClusterClient.scan, set()
+    begin, threads = RemoteReads.scan, set()
 
-    def scan(self: ClusterClient, table: TableInfo, request: ScanRequest) -> Batches:
+    def scan(self: RemoteReads, table: TableInfo, request: ScanRequest) -> Batches:
         threads.add(threading.current_thread().name)
         return begin(self, table, request)
 
-    monkeypatch.setattr(ClusterClient, "scan", scan)
+    monkeypatch.setattr(RemoteReads, "scan", scan)
     cluster = make_cluster(1, **PATIENT)
     with marble.connect("grpc://" + cluster.config.endpoints[1], timeout_s=WAIT_S) as db:
         table = db.create_table("t", SCHEMA, ["id"], partitions=2 * CALLS_MAX)

@@ -16,11 +16,11 @@ from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
 import marble
 import marble.aio
 from marble.aio.calls import LONG_THREADS, THREADS
-from marble.aio.window import WRITES_MAX
-from marble.client.client import ClusterClient
 from marble.commands.cli import main
-from marble.database import partitions
 from marble.errors import UnavailableError
+from marble.router.partitions import TablePartitions
+from marble.router.router import Router
+from marble.router.two_phase import GroupPart
 from marble.runtime.deadlines import within
 
 DIVISION = {"partitions": 6, "replicas": 1}
@@ -69,7 +69,7 @@ def outage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Outage]:
 def test_nothing_is_held_for_it_to_decide_on(outage: Outage) -> None:
     """It would stay held until the partition is back, if the caller went or its decision might have been sent."""
     table = outage.used.table("half")
-    with mock.patch.object(ClusterClient, "change_jointly", side_effect=AssertionError("a step was taken")):
+    with mock.patch.object(GroupPart, "step", side_effect=AssertionError("a step was taken")):
         with pytest.raises(UnavailableError), within(1.0), outage.used.transaction() as t:
             t.delete(table, [outage.there[0], outage.gone])
 
@@ -105,7 +105,7 @@ CROWDS: list[tuple[Call, int]] = [
     (transact, THREADS),
     (lambda db, table, key: table.get_many([key]), THREADS),
     (lambda db, table, key: table.scan(between=(key, key)).to_table(), LONG_THREADS),
-    (lambda db, table, key: table.write(rows(key, key + 1)), WRITES_MAX),
+    (lambda db, table, key: table.write(rows(key, key + 1)), 2000),
 ]
 
 
@@ -167,14 +167,12 @@ def test_a_new_table_and_a_drain_do_without_a_node_that_is_away(make_cluster: Ca
         assert table.count_rows() == 100
 
 
-def test_a_new_partition_is_waited_for_through_an_election_in_group_0() -> None:
+def test_a_new_partition_is_waited_for_through_an_election_in_group_0(monkeypatch: pytest.MonkeyPatch) -> None:
     def electing(*_: object) -> None:
-        known.return_value = mock.DEFAULT
+        monkeypatch.undo()
         raise UnavailableError("no leader confirmed the read")
 
-    with (
-        marble.open(":memory:") as db,
-        mock.patch.object(partitions, "_known_there", wraps=partitions._known_there, return_value=None) as known,
-        mock.patch.object(partitions.Partitions, "_check_there", electing),
-    ):
+    monkeypatch.setattr(TablePartitions, "_known_to", lambda *_: None)
+    monkeypatch.setattr(Router, "present", electing)
+    with marble.open(":memory:") as db:
         assert db.create_table("t", SCHEMA, ["id"], partitions=1).count_rows() == 0

@@ -14,9 +14,9 @@ from reference.key_filters import KEY, VALUES, A, B, C, all_keys, any_filter
 
 import marble
 from marble._core.rows import KeyCodec
-from marble.router.pruning import pruned_by_range
 from marble.model.key_ranges import Part
 from marble.model.schema import TableInfo
+from marble.router.pruning import pruned_by_range
 
 SEED = int(os.environ.get("MARBLE_TEST_SEED", "1"))
 

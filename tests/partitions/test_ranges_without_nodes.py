@@ -15,6 +15,7 @@ from marble.backup.operations import restore
 from marble.commands.cli import main
 from marble.model.joint_changes import JointStep, StepKind
 from marble.model.requests import TableChange
+from marble.router.two_phase import GroupPart
 from marble.types import EntryKind
 
 KEYS = [*range(400)]
@@ -59,9 +60,11 @@ def test_a_copy_from_before_a_split_goes_with_others_from_after_it(
         db.create_table("second", SCHEMA, ["id"], together_with=first).write(some_rows([0], 0))
         for key in KEYS[::20]:
             table.write(some_rows([key], 0))
-        part = db._partitions.part(table.info, 0)
-        held = TableChange(EntryKind.WRITE, part.info, some_rows([1], 0))
-        index, _ = part.backend.change_jointly(JointStep(StepKind.HOLD, 7, first.info.group(0)), [held])
+        part = table.partition(0)._route
+        held = TableChange(EntryKind.WRITE, part.table, some_rows([1], 0))
+        index = db._router.run(
+            GroupPart(part.group, None, [held]).step(JointStep(StepKind.HOLD, 7, first.info.group(0)))
+        )
         machines = cluster.servers[3].backend.node.machines
         eventually(lambda: machines[table.info.group(0)].applied_index >= index, "the rows at node 3")
         eventually(lambda: machines[table.info.group(1)].tables(), "the empty partition")

@@ -9,7 +9,7 @@ import pytest
 from server.cluster import SCHEMA, Cluster, rows
 
 import marble
-from marble.client.client import ClusterClient
+from marble.client.group_nodes import GroupNodes
 
 
 def test_one_partition_asks_for_all_where_the_nodes_are(
@@ -20,10 +20,9 @@ def test_one_partition_asks_for_all_where_the_nodes_are(
     with marble.connect(f"grpc://{endpoint}") as db:
         table = db.create_table("orders", SCHEMA, ["id"], partitions=8)
         table.write(rows(0, 100))
-        backend = db._backend
-        assert isinstance(backend, ClusterClient)
-        partitions = [backend.partition(table.info, number) for number in range(8)]
-        backend._refreshed = float("-inf")
+        client = db._router.cluster
+        partitions = [client.group(table.info.group(number), [1]) for number in range(8)]
+        client._refreshed = float("-inf")
         called.clear()
         for partition in partitions:
             partition._refresh()
@@ -37,15 +36,14 @@ def test_sessions_in_many_partitions_hold_nobody_up_who_closes(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, farewell_s: float, ended: int
 ) -> None:
     cluster = make_cluster(1)
-    act, acted = ClusterClient._action, []
+    act, acted = GroupNodes._action, []
 
-    def watch(backend: ClusterClient, endpoint: str, name: str, *more: Any) -> bytes:
+    def watch(nodes: GroupNodes, endpoint: str, name: str, *more: Any) -> bytes:
         acted.append(name)
-        return act(backend, endpoint, name, *more)
+        return act(nodes, endpoint, name, *more)
 
-    monkeypatch.setattr(ClusterClient, "_action", watch)
+    monkeypatch.setattr(GroupNodes, "_action", watch)
     with marble.connect(f"grpc://{cluster.config.endpoints[1]}") as db:
         db.create_table("orders", SCHEMA, ["id"], partitions=8).write(rows(0, 100))
-        assert isinstance(db._backend, ClusterClient)
-        db._router.cluster._tracker.presence.farewell_s = farewell_s
+        monkeypatch.setattr("marble.router.router.FAREWELL_S", farewell_s)
     assert acted.count("close_session") == ended, "that of the catalog, and one for each partition"

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble.router import merging, partitions
+from marble.router import merging, partition_reads
 from marble.sql.row_order import ignores_order
 
 IGNORING = [
@@ -77,7 +77,7 @@ def test_the_answer_is_that_of_a_table_without_partitions(
 
     merges: list[object] = []
     real = merging.merged
-    monkeypatch.setattr(partitions, "merged", merged)
+    monkeypatch.setattr(partition_reads, "merged", merged)
     monkeypatch.setattr(merging, "merged", merged)
     monkeypatch.setattr(merging, "FEW_ROWS", 1500)
     assert ignores_order(query) == (query in IGNORING)

@@ -17,8 +17,8 @@ import marble
 from marble.errors import UsageError
 from marble.model.partitioning import group_of
 from marble.server import client_streams
-from marble.server.client_streams import ClientStreams
 from marble.transport.wire.tables import UPSERT_PARTS
+from marble.types import EntryKind
 
 PARTS = 6
 WRITE = "<QQQIIII"
@@ -43,17 +43,12 @@ def shared() -> int:
     return sum(thread.name.startswith("marble-calls-") for thread in threading.enumerate())
 
 
-def own() -> int:
-    """How many streams nodes serve that are for one partition."""
-    return sum(thread.name == "marble-ack-orders" for thread in threading.enumerate())
-
-
 def await_shared(table: marble.Table) -> None:
-    """Write until each node that leads partitions has one stream, and no partition has one of its own."""
+    """Write until each node that leads partitions has one stream."""
 
     def written() -> bool:
         table.write(rows(0, 100))
-        return 1 <= shared() <= 3 and own() == 0
+        return 1 <= shared() <= 3
 
     eventually(written, "streams that all partitions share")
 
@@ -66,31 +61,36 @@ def test_partitions_of_a_node_share_a_stream_and_those_that_sleep_are_woken_on_i
     groups = [server._started("a test").node._groups for server in cluster.servers.values()]
     eventually(lambda: not any(partitions & each.awake for each in groups), "partitions that sleep")
     assert table.write_async(rows(100, 200)).result(30) > 0
-    assert own() < PARTS / 2, "some may have another leader by then"
+    assert shared() <= 3
     assert table.count_rows() == 200
 
 
 @pytest.mark.long
-def test_a_line_that_cannot_be_opened_anew_takes_no_more(
+def test_no_write_overtakes_one_whose_table_the_node_cannot_look_up(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its table has been altered, say, or a transaction holds rows of it; and another write is on its way already."""
+    """The lookup fails once, while the next write is in flight already."""
+    find = client_streams._Writes.find_target
+    armed: list[marble.Table] = []
+    later: list[Future[int]] = []
+
+    def find_target(*given: Any) -> Any:
+        if not armed:
+            return find(*given)
+        later.append(armed.pop().write_async(rows(1, 5000, "later")))
+        return None
+
+    monkeypatch.setattr(client_streams._Writes, "find_target", find_target)
     with marble.connect("grpc://" + make_cluster(1).config.endpoints[1]) as db:
-        # Often that one comes only when the line has ended.
+        # Often the next write arrives only after the refusal.
         for number in range(16):
             table = db.create_table(f"orders{number}", SCHEMA, ["id"])
             table.write(rows(0, 1))
-            db.create_table(f"other{number}", SCHEMA, ["id"])  # What the line knows of tables is old now.
-            later: list[Future[int]] = []
-
-            def open_line(*_: object, table: marble.Table = table, later: list[Future[int]] = later) -> None:
-                later.append(table.write_async(rows(2, 5000)))
-
-            with monkeypatch.context() as patched:
-                patched.setattr(client_streams._Lines, "open_line", open_line)
-                table.write(rows(1, 2))
-                eventually(later.copy, "the next write")
-            assert later[0].result(30) > 0
+            db.create_table(f"other{number}", SCHEMA, ["id"])  # The stream must look its table up again.
+            armed.append(table)
+            index = table.write(rows(1, 2))
+            assert later.pop().result(30) > index
+            assert table.get(1) == {"id": 1, "name": "later1"}
             assert table.count_rows() == 5000
 
 
@@ -112,11 +112,10 @@ def test_the_last_write_holds_when_leaders_go(cluster: Cluster, table: marble.Ta
 @pytest.mark.slow
 def test_what_is_wrong_with_rows_is_told_and_holds_up_nobody(table: marble.Table) -> None:
     await_shared(table)
-    part = table._backend.part(table.info, 3)  # type: ignore[attr-defined]
     null = pa.RecordBatch.from_arrays([pa.array([None], pa.int64()), pa.array(["x"])], schema=SCHEMA)
     good = table.write_async(rows(0, 100))
     with pytest.raises(UsageError, match="is in the key and is null"):
-        part.backend.write(part.info, null).result(30)
+        table._router.run(table.partition(3)._route.change_rows(EntryKind.WRITE, null))
     assert good.result(30) > 0
     await_shared(table)
 
@@ -124,9 +123,8 @@ def test_what_is_wrong_with_rows_is_told_and_holds_up_nobody(table: marble.Table
 def test_a_session_that_has_ended_is_replaced(cluster: Cluster, table: marble.Table) -> None:
     await_shared(table)
     for number in range(PARTS):
-        part = table._backend.part(table.info, number)  # type: ignore[attr-defined]
-        [stream] = part.backend._open_puts()
-        part.backend.order("close_session", b'{"session": %d}' % stream.session)
+        group = table.partition(number)._route.group
+        group.remote.order("close_session", b'{"session": %d}' % group.changes.session)
     table.write(rows(0, 100, "later"))
     assert table.scan().to_table().equals(pa.Table.from_batches([rows(0, 100, "later")]))
 
@@ -148,20 +146,6 @@ def test_a_partition_is_written_to_by_itself(table: marble.Table) -> None:
     keys = [row["id"] for row in found.scan(["id"]).to_table().to_pylist()]
     assert found.write(pa.record_batch({"id": keys, "name": ["y"] * len(keys)}, schema=SCHEMA)) > 0
     assert found.count_rows() == before > 0
-    assert own() == 0
-
-
-def test_a_node_without_such_streams_is_written_to_all_the_same(
-    table: marble.Table, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(*_: Any) -> None:
-        raise UsageError("the descriptor must be a path [table]")
-
-    monkeypatch.setattr(ClientStreams, "take_calls", refuse)
-    for first in range(0, 500, 100):
-        table.write(rows(first, first + 100))
-    assert table.count_rows() == 500
-    assert own() >= PARTS
 
 
 class Stream:

@@ -1,4 +1,4 @@
-"""Single rows and small batches of tables with partitions take the short ways, and these keep the order."""
+"""Single rows and small batches in tables with partitions: where they go, and in which order."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pyarrow as pa
@@ -16,11 +17,9 @@ from server.cluster import PATIENT, WAIT_S, Cluster, eventually
 
 import marble
 import marble.aio
-from marble.database.partitions import Partitions
-from marble.database.spread_changes import SpreadChanges
 from marble.errors import NotLeaderError, OutcomeUnknownError, UsageError
-from marble.node import local_writes
-from marble.node.node import Node
+from marble.node import host
+from marble.router.partitioned import PartitionedRoute
 
 SCHEMA = pa.schema([("shop", pa.string()), ("id", pa.int32()), ("count", pa.int64())])
 KEYS = [(shop, number) for shop in ("a", "bü", "") for number in range(-4, 8)]
@@ -56,7 +55,7 @@ def row(key: tuple[str, int], count: int) -> dict[str, object]:
 
 @pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("by", [["shop"], ["id"], ["id", "shop"]], ids="+".join)
-def test_both_ways_find_the_same_partition(db: marble.Database, by: list[str]) -> None:
+def test_single_keys_and_batches_find_the_same_partition(db: marble.Database, by: list[str]) -> None:
     table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=3, partition_by=by)
     table.write([row(key, 1) for key in KEYS])
     assert [table.get(key) for key in KEYS] == [row(key, 1) for key in KEYS]
@@ -70,21 +69,6 @@ def test_both_ways_find_the_same_partition(db: marble.Database, by: list[str]) -
     for wrong in ("a", ("a", 1, 1), ("a", 2**40), (1, "a"), ("a", None)):
         with pytest.raises(UsageError):
             table.get(wrong)
-
-
-def test_the_long_ways_are_not_needed(db: marble.Database, long_ways: list[str]) -> None:
-    table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=3, partition_by=["id"])
-
-    def all_go_the_short_way() -> bool:
-        long_ways.clear()
-        for key in KEYS:
-            table.write(row(key, 1))
-            assert table.get(key) == row(key, 1)
-            table.delete(key)
-        return not long_ways
-
-    # A new partition takes them until its leader has streams to the others.
-    eventually(all_go_the_short_way, "a round without the long ways")
 
 
 @pytest.mark.slow(sample=1)
@@ -111,21 +95,10 @@ def all_rows(count: int) -> list[dict[str, object]]:
     return [row(key, count) for key in KEYS]
 
 
-def spread_table(db: marble.Database, long_ways: list[str]) -> marble.Table:
-    """One with `all_rows(0)` in 6 partitions, which takes batches for all of them without an engine."""
+def spread_table(db: marble.Database) -> marble.Table:
+    """One with `all_rows(0)` in 6 partitions."""
     table = db.create_table("t", SCHEMA, ["shop", "id"], partitions=6, partition_by=["id"])
-    batch, propose = pa.RecordBatch.from_pylist(all_rows(0), SCHEMA), Node.propose
-
-    def is_short() -> bool:
-        long_ways.clear()
-        table.delete(KEYS)
-        assert table.count_rows() == 0
-        table.write(batch)
-        return not long_ways
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Node, "propose", lambda *args, **more: (long_ways.append("engine"), propose(*args, **more))[1])
-        eventually(is_short, "a round without the long ways")
+    write_all(table, 0)
     return table
 
 
@@ -134,8 +107,8 @@ def write_all(table: marble.Table, count: int) -> int:
 
 
 @pytest.mark.slow(sample=1)
-def test_a_small_batch_is_in_all_its_partitions_at_its_index(db: marble.Database, long_ways: list[str]) -> None:
-    table = spread_table(db, long_ways)
+def test_a_small_batch_is_in_all_its_partitions_at_its_index(db: marble.Database) -> None:
+    table = spread_table(db)
     for count in range(1, 10):
         index = write_all(table, count)
         assert table.get_many(KEYS).to_pylist() == all_rows(count)
@@ -145,8 +118,8 @@ def test_a_small_batch_is_in_all_its_partitions_at_its_index(db: marble.Database
 
 
 @pytest.mark.slow(sample=1)
-def test_a_small_batch_overtakes_nothing(db: marble.Database, long_ways: list[str]) -> None:
-    table = spread_table(db, long_ways)
+def test_a_small_batch_overtakes_nothing(db: marble.Database) -> None:
+    table = spread_table(db)
     for count in range(0, 60, 2):
         sent = [table.write_async(row(key, count)) for key in KEYS[count % 5 :: 5]]
         table.delete(KEYS) if count % 4 else write_all(table, count + 1)
@@ -156,19 +129,8 @@ def test_a_small_batch_overtakes_nothing(db: marble.Database, long_ways: list[st
 
 
 @pytest.mark.slow(sample=1)
-def test_a_transaction_of_one_batch_is_not_spread(db: marble.Database, long_ways: list[str]) -> None:
-    table = spread_table(db, long_ways)
-    with mock.patch.object(SpreadChanges, "_change", side_effect=AssertionError("it would not be atomic")):
-        with db.transaction() as t:
-            t.write(table, pa.RecordBatch.from_pylist(all_rows(1), SCHEMA))
-        with db.transaction() as t:
-            t.delete(table, KEYS[1:])
-    assert table.scan().to_table().to_pylist() == [row(KEYS[0], 1)]
-
-
-@pytest.mark.slow(sample=1)
-def test_no_partition_takes_its_part_of_a_batch_that_is_wrong(db: marble.Database, long_ways: list[str]) -> None:
-    table = spread_table(db, long_ways)
+def test_no_partition_takes_its_part_of_a_batch_that_is_wrong(db: marble.Database) -> None:
+    table = spread_table(db)
     with pytest.raises(UsageError, match="shop"):
         table.write(pa.RecordBatch.from_pylist([*all_rows(1), {"shop": None, "id": 1, "count": 1}], SCHEMA))
     assert table.get_many(KEYS).to_pylist() == all_rows(0)
@@ -195,26 +157,32 @@ def test_merges_that_nobody_waits_for_keep_their_order_and_fail_alone(db: marble
     assert found == [[at for at in range(key, 600, 10) if at % 97] for key in range(10)]
 
 
-def test_the_parts_of_a_small_batch_survive(tmp_path: Path, long_ways: list[str]) -> None:
+def test_the_parts_of_a_small_batch_survive(tmp_path: Path) -> None:
     with marble.open(tmp_path / "db") as db:
-        write_all(spread_table(db, long_ways), 1)
+        write_all(spread_table(db), 1)
     with marble.open(tmp_path / "db") as db:
         assert db.table("t").get_many(KEYS).to_pylist() == all_rows(1)
 
 
 @pytest.mark.parametrize("error", [NotLeaderError("another node leads"), OutcomeUnknownError("not decided")])
 def test_a_part_that_failed_goes_again_only_if_it_was_refused(
-    tmp_path: Path, long_ways: list[str], monkeypatch: pytest.MonkeyPatch, error: Exception
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
-    write_local = local_writes.write_local
+    errors, check = [error], host._check_write
+
+    def fail_once(*given: Any) -> int:
+        if errors:
+            raise errors.pop()
+        return check(*given)
+
     with marble.open(tmp_path / "db") as db:
-        table = spread_table(db, long_ways)
-        # The first part is not in the log.
-        monkeypatch.setattr(
-            local_writes, "write_local", lambda entries, *rest: [error, *write_local([*entries][1:], *rest)]
-        )
+        spread_table(db)
+    monkeypatch.setattr(host, "_check_write", fail_once)
+    with marble.open(tmp_path / "db") as db:
+        table = db.table("t")
         if isinstance(error, NotLeaderError):
             write_all(table, 1)
+            assert not errors
             assert table.get_many(KEYS).to_pylist() == all_rows(1)
             return
         with pytest.raises(OutcomeUnknownError, match="5 of 6 partitions have done their part"):
@@ -236,7 +204,7 @@ def test_a_table_that_was_altered_or_dropped_is_not_taken_for_the_former(db: mar
 
 
 def test_tasks_look_up_and_count_without_a_scan(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(Partitions, "scan")
+    monkeypatch.delattr(PartitionedRoute, "scan")
 
     async def run() -> None:
         async with marble.aio.connect(url_of(cluster)) as db:

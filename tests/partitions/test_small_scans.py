@@ -15,9 +15,9 @@ import pytest
 from server.cluster import PATIENT, Cluster, eventually
 
 import marble
-from marble.client.client import ClusterClient
+from marble.client.remote_reads import RemoteReads
 from marble.client.small_reads import ScanCall, SmallReads
-from marble.database import Consistency, single_rows
+from marble.database import Consistency
 from marble.errors import UsageError
 from marble.runtime.deadlines import left_s, within
 from marble.runtime.pool import Pool
@@ -168,9 +168,9 @@ def test_what_gets_no_answer_is_asked_for_in_the_other_way(
         table, rows = filled(db, answer)
         await_short_way(table.scan(limit=7).to_table, by_threads)
         left: list[float] = []
-        scan = ClusterClient.scan
-        monkeypatch.setattr(ClusterClient, "scan", lambda *given: left.append(left_s(math.inf)) or scan(*given))
-        monkeypatch.setattr(single_rows, "PATIENCE_S", math.inf)
+        scan = RemoteReads.scan
+        monkeypatch.setattr(RemoteReads, "scan", lambda *given: left.append(left_s(math.inf)) or scan(*given))
+        monkeypatch.setattr("marble.router.partition_reads.TOGETHER_S", math.inf)
         monkeypatch.setattr(ScanCall, "ask", lambda _: asked)
         with within(12):
             assert table.scan(limit=7).to_table().to_pylist() == rows[:7]

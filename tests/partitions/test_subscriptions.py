@@ -114,7 +114,7 @@ def test_many_subscribers_miss_nothing(make_cluster: Callable[..., Cluster], eve
         table.write(rows(100, 150))
         taken = [takers.submit(keys_of, open_.enter_context(table.changes()), 100) for _ in range(30)]
         if event == "lost node":
-            cluster.stop_node(table._backend.part(table.info, 0).backend.status()["leader_id"])
+            cluster.stop_node(db.partitions("orders")[0].leader)
         table.write(rows(0, 50), if_absent=event == "transaction")
         table.write(rows(50, 100))
         assert [each.result(WAIT_S) for each in taken] == [[*range(100)]] * 30

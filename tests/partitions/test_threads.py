@@ -16,9 +16,8 @@ from server.cluster import PATIENT, SCHEMA, WAIT_S, Cluster, eventually, rows
 
 import marble
 from marble.client.client import ClusterClient, RemotePartition
-from marble.database.write_gathering import WriteGathering
-from marble.server.ordered_writes import OrderedWrites
-from marble.server.partition_clients import NodePartition
+from marble.router.group import Group
+from marble.router.route import Route
 
 PARTITIONS = 48
 
@@ -108,27 +107,13 @@ def test_those_of_a_database_that_nobody_closes_end_with_its_server(make_cluster
 
     def left() -> list[str]:
         names = (thread.name for thread in set(threading.enumerate()) - before)
-        return [name for name in names if name.startswith(("marble-gathered", "marble-partition"))]
+        return [name for name in names if name.startswith(("marble-replies", "marble-connect", "marble-partition"))]
 
     for sent in [table.write_async(rows(number, number + 1)) for number in range(200)]:
         sent.result(WAIT_S)
-    assert "marble-gathered-t" in left()
+    assert "marble-replies" in left()
     cluster.stop()
     assert not left()
-
-
-def test_a_table_keeps_no_thread_after_writes_have_gathered(make_cluster: Callable[..., Cluster]) -> None:
-    def gathers() -> bool:
-        return "marble-gathered-burst" in {each.name for each in threading.enumerate()}
-
-    with marble.connect(url_of(make_cluster()), timeout_s=WAIT_S) as db:
-        table = db.create_table("burst", SCHEMA, key=["id"], partitions=2)
-        for first in (0, 200):
-            written = [table.write_async(rows(number, number + 1)) for number in range(first, first + 200)]
-            assert gathers()
-            assert all(each.result(WAIT_S) for each in written)
-            eventually(lambda: not gathers(), "no thread")
-        assert table.count_rows() == 400
 
 
 @pytest.mark.slow
@@ -137,26 +122,26 @@ def test_a_worker_keeps_nothing_for_the_tables_that_it_drops(make_cluster: Calla
 
     def alive() -> int:
         gc.collect()
-        return sum(isinstance(each, NodePartition | OrderedWrites | WriteGathering) for each in gc.get_objects())
+        return sum(isinstance(each, RemotePartition | Group | Route) for each in gc.get_objects())
 
     before = alive()
     for partitions in (None, 3) * 6:
         table = db.create_table("passing", SCHEMA, key=["id"], partitions=partitions)
         table.write_async(rows(0, 30)).result(WAIT_S)
         db.drop_table("passing")
-    eventually(lambda: alive() <= before + 12, "all gone but the last ones' lines")
+    eventually(lambda: alive() <= before + 12, "all gone but those of the last table")
     with pytest.raises(marble.UsageError, match="has been dropped"):
         table.write(rows(0, 30))
 
 
-@pytest.mark.parametrize("step", ["partition", "known"])
+@pytest.mark.parametrize("step", ["group", "known"])
 def test_who_seeks_a_partition_while_the_client_is_closed_hears_that(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     url = url_of(make_cluster(1, **PATIENT))
     with marble.connect(url) as db:
         db.create_table("t", SCHEMA, ["id"], partitions=2)
-    owner = ClusterClient if step == "partition" else RemotePartition
+    owner = ClusterClient if step == "group" else RemotePartition
     taken, db = getattr(owner, step), marble.connect(url, timeout_s=2)
 
     def take_and_close(*args: object) -> object:
@@ -187,6 +172,6 @@ def test_of_several_who_seek_a_partition_all_go_on_with_one_client(
     monkeypatch.setattr(RemotePartition, "known", know_together)
     with marble.connect(url) as db, ThreadPoolExecutor(together.parties) as threads:
         info = db.table("t").info
-        [kept] = set(threads.map(lambda _: db._partitions.part(info, 0).backend, range(together.parties)))
-        assert [each for each in made if not each._closed.is_set()] == [kept]
+        [kept] = set(threads.map(lambda _: db._router.partitions(info).part(0).group.remote, range(together.parties)))
+        assert {each for each in made if not each._closed.is_set()} == {kept}
     assert all(each._closed.is_set() for each in made)

@@ -198,7 +198,7 @@ def test_who_has_a_dropped_one_does_not_read_the_next_of_its_name(
 def test_who_waits_for_a_lease_goes_on_when_its_partition_has_moved(cluster: Cluster, db: marble.Database) -> None:
     orders = db.create_table("orders", ORDERS, ["customer", "id"], partitions=1, replicas=1)
     home = db.partitions("orders")[0].leader
-    waiter = db._partitions.part(orders.info, 0).backend
+    waiter = orders.partition(0)._route.group.remote
     with db.lease("worker", table=orders, partition=0, ttl_s=600):
         assert main(["members", f"grpc://{cluster.config.endpoints[1]}", "--drain", str(home)]) == 0
         eventually(lambda: orders.info.group(0) not in cluster.servers[home].backend.node.machines, "the move")
