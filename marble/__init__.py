@@ -14,10 +14,12 @@ Its packages from top to bottom. Imports only run downwards, and never within a 
     placement                          which nodes hold and lead which partitions
     transport replica client web       Flight; one Raft group; the client; HTTP pages
     transport/port                     incoming connections
-    transport/link transport/stream    the link to a peer; a client's write stream
+    transport/link                     the link to a peer
     transport/wire                     message formats
     transport/security                 authentication and access rights
-    raft logstore lsm database config  elections, log, table files, table API, configuration
+    database                           the table API
+    router                             from a call to the Raft groups that serve it
+    raft logstore lsm config           elections, log, table files, configuration
     sql                                queries over datasets, by DuckDB
     _core                              native code, in Cython and C++
     model runtime                      tables and rows; files, time, threads and logging

@@ -15,7 +15,7 @@ LIMITS: Final = {
     "streams": "1,024 row streams per Raft group and node, not counting request streams",
     "change_streams": "4,096 change streams per Raft group and node. marble's own clients use none",
     "unknown_peers": "64 streams per node whose peer has not yet identified itself",
-    "writes_in_flight": "unacknowledged writes of one `Table`, after waiting for `timeout_s`",
+    "writes_in_flight": "unacknowledged writes of one thread or task, after waiting for `timeout_s`",
     "proposals": "bytes queued for a leader's log",
     "uncommitted_bytes_max": "uncommitted bytes in a leader's log (configurable)",
     "max_log_size": "size of a node's log (configurable)",

@@ -20,7 +20,7 @@ ROOMS = (
     "database",
     "transport/security",
     "transport/wire",
-    "transport/link transport/stream",
+    "transport/link",
     "transport/port",
     "transport replica client web",
     "placement",
@@ -67,7 +67,7 @@ def imports(path: Path) -> set[str]:
 
 def room_of(module: str) -> str:
     if module == "marble._core.client":  # The native half of that package.
-        return "transport/stream"
+        return "transport/link"
     first, second = (*module.split(".")[1:], "", "")[:2]
     return f"{first}/{second}" if f"{first}/{second}" in FLOOR else first
 

@@ -66,7 +66,7 @@ class Pending:
 
 @final
 class Request(Pending):
-    """A change of one group: rows, keys, the payload of an entry, or whatever its links take that has a ``size``.
+    """A change of one group: rows, keys, an entry's payload, or anything with a ``size`` that its links take.
 
     Parameters
     ----------

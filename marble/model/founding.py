@@ -63,13 +63,13 @@ class Founding:
             strangers = len({*self.restored} - {*met, self.node})
             if 2 * strangers > len(self.restored):
                 return (
-                    f"node {node} begins another cluster than the node that refuses it, which was restored: restore it from the same backup, by the same marble "
-                    f"(`marble restore --as {node}`), and see that data_dir names that directory"
+                    f"node {node} begins another cluster than the node that refuses it, which was restored: restore it from the "
+                    f"same backup, by the same marble (`marble restore --as {node}`), and see that data_dir names that directory"
                 )
         elif self._is_foreign(node, mark, met, members):
             return (
-                f"node {node} begins another cluster than the node that refuses it, under the same name: stop all nodes that are new, start them with empty directories and "
-                "join = true, and add them by `marble members`"
+                f"node {node} begins another cluster than the node that refuses it, under the same name: stop all nodes that are "
+                "new, start them with empty directories and join = true, and add them by `marble members`"
             )
         return None
 

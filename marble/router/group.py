@@ -239,11 +239,15 @@ class Group:
         delay_s = (
             min(RETRY_WAIT_MIN_S * 2 ** min(queue.failures - 2, 16), RETRY_WAIT_MAX_S) if queue.failures > 1 else 0
         )
+
+        def refused(no_thread: RuntimeError) -> None:
+            queue.connect_failed(UnavailableError(f"nothing was written: {no_thread}"), time.monotonic())
+
         try:
-            self._nodes.tasks.connect(partial(self._attempt, queue), delay_s, is_catalog=self.number < FIRST_GROUP)
-        except RuntimeError as no_thread:
-            queue.fail(UnavailableError(f"nothing was written: {no_thread}"))
-            queue.connect_failed(None, time.monotonic())
+            self._nodes.tasks.connect(partial(self._attempt, queue), refused, delay_s, self.number < FIRST_GROUP)
+        except RuntimeError as no_timer:
+            queue.fail(UnavailableError(f"nothing was written: {no_timer}"))
+            refused(no_timer)
         return None
 
     def _forwards(self, queue: WriteQueue) -> bool:

@@ -84,12 +84,17 @@ class Tasks:
 
         return Pending(start)
 
-    def connect(self, attempt: Callable[[], object], delay_s: float, *, is_catalog: bool) -> None:
-        """Run an `attempt` to reach a leader, after `delay_s` seconds."""
+    def connect(
+        self, attempt: Callable[[], object], refused: Callable[[RuntimeError], object], delay_s: float, is_catalog: bool
+    ) -> None:
+        """Run an `attempt` to reach a leader, after `delay_s` seconds. It is `refused` if no thread can be started."""
 
         def submit() -> None:
             self._delayed.discard(submit)
-            self._connecting[not is_catalog].submit(attempt)
+            try:
+                self._connecting[not is_catalog].submit(attempt)
+            except RuntimeError as no_thread:
+                refused(no_thread)
 
         if delay_s:
             self._delayed.add(submit)

@@ -413,7 +413,9 @@ class Simulation:
         self.payments.check()
         for node in self.nodes.values():
             self.stock.look(node)
-        for writer in (*self.lines, *self.routed):
+        for line in self.lines:
+            line.check()
+        for writer in self.routed:
             writer.check()
         verdict = check(self.workload.history, explored_max=HISTORY_STATES_MAX)
         if verdict.answer is Answer.VIOLATED:

@@ -234,6 +234,7 @@ class RoutedWriter:
             self._sequencer.submit(request, False)
 
     def _sent(self, stamp: tuple[int, int], rows: pa.RecordBatch) -> None:
+        hold(all(stamp), "an entry was sent without a request id, so it cannot be retried")
         self._context.injected["routed writes that shared an entry"] += len(rows) > 1
         for number in rows["v"].to_pylist():
             write = self._writes[number]

@@ -131,7 +131,7 @@ def test_a_silent_node_is_asked_once_for_all_who_wait_for_it() -> None:
     with ExitStack() as waits:
         for reader in readers:
             waits.enter_context(watchdog.watched(reader, math.inf, "a:1"))
-        for question in watchdog._questions(time.monotonic() + 2 * PROBE_AFTER_S, watchdog._waits, []):
+        for question in watchdog._questions(time.monotonic() + 2 * PROBE_AFTER_S, watchdog._waits):
             question()
     assert watchdog.ping.call_count == 1
     assert all(reader.cancel.called for reader in readers)

@@ -6,6 +6,7 @@ import queue
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 from server.cluster import WAIT_S, eventually
@@ -18,6 +19,8 @@ OVERTAKEN = ConditionError("it was written")
 
 class Busy:
     """A database in which a step has been overtaken. Its further attempts end as they are told."""
+
+    timeout_s = None
 
     def __init__(self, pool: ThreadPoolExecutor) -> None:
         self.pool = pool
@@ -35,7 +38,7 @@ class Busy:
         return self.pool.submit(sql_attempts.attempted, self, step, row)
 
     def await_line(self, length: int) -> None:
-        eventually(lambda: len(sql_attempts._lines._lines.get((id(self), "hot"), ())) == length, "the line")
+        eventually(lambda: len(sql_attempts._lines._lines.get((self, "hot"), ())) == length, "the line")
 
 
 @pytest.fixture
@@ -50,7 +53,7 @@ def busy(monkeypatch: pytest.MonkeyPatch) -> Iterator[Busy]:
 
 def test_other_rows_and_other_databases_do_not_wait(busy: Busy) -> None:
     assert busy.begin(lambda: 7, "another").result(WAIT_S) == 7
-    assert busy.pool.submit(sql_attempts.attempted, object(), lambda: 7, "hot").result(WAIT_S) == 7
+    assert busy.pool.submit(sql_attempts.attempted, mock.Mock(timeout_s=None), lambda: 7, "hot").result(WAIT_S) == 7
 
 
 def test_who_is_overtaken_lets_the_next_one_try(busy: Busy) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Iterator
-from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,8 +16,7 @@ from server.cluster import eventually
 import marble
 from marble.database import sql_inserts
 from marble.errors import UsageError
-from marble.model.schema import TableInfo
-from marble.node.local_replica import LocalReplica
+from marble.router.route import GroupRoute
 
 STOCK = pa.schema([("item", pa.string()), ("n", pa.int64()), ("place", pa.string())])
 
@@ -106,14 +104,14 @@ def test_an_insert_that_ends_between_its_entries_is_not_called_undone(
     db: marble.Database, monkeypatch: pytest.MonkeyPatch, count: int, error: type[Exception]
 ) -> None:
     """Who repeated it would merge rows twice."""
-    write = LocalReplica.write
+    change_rows = GroupRoute.change_rows
 
-    def all_but_the_last(self: LocalReplica, table: TableInfo, batch: pa.RecordBatch) -> Future[int]:
+    def all_but_the_last(self: GroupRoute, kind: int, batch: pa.RecordBatch) -> object:
         if batch["n"][-1].as_py() == count - 1:
             raise marble.UnavailableError("no leader")
-        return write(self, table, batch)
+        return change_rows(self, kind, batch)
 
-    monkeypatch.setattr(LocalReplica, "write", all_but_the_last)
+    monkeypatch.setattr(GroupRoute, "change_rows", all_but_the_last)
     with pytest.raises(error, match="no leader"):
         db.sql("insert or replace into stock select range::text, range, null from range(?)", [count])
     assert (len(rows(db)) > 2) == (error is marble.OutcomeUnknownError)

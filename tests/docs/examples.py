@@ -28,9 +28,6 @@ BLOCK: Final = re.compile(r"(?ms)^```(toml|sh|python|text)\n(.*?)^```$")
 
 MARBLE: Final = (sys.executable, "-P", "-m", "marble.commands.cli")
 
-RUN_ONCE: Final = ("embedding.md",)
-"""Pages whose Python cannot run twice yet."""
-
 PATIENCE_S: Final = 60.0
 """For a command that asks nodes which have just started."""
 
@@ -129,8 +126,7 @@ def main(pages: list[str]) -> None:
     with Nodes(nodes):
         for page in pages:
             read(Path(page), ports, nodes)
-            if Path(page).name not in RUN_ONCE:
-                read(Path(page), ports, nodes, only_python=True)
+            read(Path(page), ports, nodes, only_python=True)
 
 
 if __name__ == "__main__":

@@ -75,6 +75,7 @@ def test_units_are_said_in_names_where_there_are_some() -> None:
 def test_values_are_exact(cluster: Cluster) -> None:
     leader = cluster.servers[cluster.leader()]
     table = leader.database.create_table("exact", rows(0, 1).schema, key=["id"])
+    table.write(rows(0, 1))  # The first write opens a session, which counts too.
     before = families(leader.get_metrics_text())
     for each in range(10):
         table.write(rows(each, each + 1))

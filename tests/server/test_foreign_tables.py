@@ -327,8 +327,7 @@ def test_a_wait_for_a_lease_needs_the_right_to_write_and_seconds(
         assert ask(calls, waited_s=10**300) == (0, 0, b"")
         assert ask(calls, name="free") == (1, 0, b"")
     with marble.connect(f"grpc://{server.endpoint}", token=READER) as reader:
-        # The client asks again with its token of now.
-        with pytest.raises(marble.UnavailableError, match="by a call of its own"):
+        with pytest.raises(ForbiddenError, match="needs write access"):
             reader._router.cluster._call_streams.at(server.endpoint).await_lease(0, b"{}").result(WAIT_S)
         assert "this call needs write access" in caplog.text
         with pytest.raises(ForbiddenError):

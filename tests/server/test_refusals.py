@@ -177,19 +177,6 @@ def test_more_streams_than_the_node_holds_are_refused(shared: Cluster, table: st
     assert shared.get(1, table.encode()).num_rows == 0
 
 
-def test_a_write_that_finds_no_stream_is_known_not_to_be_written(
-    shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(CallStreams, "at", lambda *_: None)  # So reads open no request stream.
-    with marble.connect(f"grpc://{shared.config.endpoints[shared.leader()]}", timeout_s=2) as db:
-        written = db.table(table)
-        with all_streams_taken(shared, shared.leader()), pytest.raises(marble.LimitError) as caught:
-            written.write_async(rows(0, 1)).result(WAIT_S)
-        assert caught.value.limit == "streams"
-        written.write_async(rows(1, 2)).result(WAIT_S)
-    assert shared.get(1, table.encode()).column("id").to_pylist() == [1]
-
-
 @pytest.mark.parametrize("call", ["table", "scan", "write", "create"])
 def test_a_node_that_serves_all_its_calls_names_that_limit_and_has_done_nothing(
     make_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch, call: str

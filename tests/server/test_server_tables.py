@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import queue
 import threading
 from collections.abc import Callable
 
 import pyarrow as pa
 import pytest
-from server.cluster import SCHEMA, WAIT_S, Cluster, eventually, rows
+from server.cluster import SCHEMA, WAIT_S, Cluster, rows
 
-from marble.errors import ConditionError, MarbleError, NotLeaderError, UnavailableError
+from marble.errors import ConditionError, NotLeaderError, UnavailableError
 from marble.lsm.catalog import Catalog
-from marble.node.local import LOCAL_GROUP
 
 
 def test_a_follower_changes_all_that_a_client_can(shared: Cluster) -> None:
@@ -58,31 +56,6 @@ def test_who_asks_for_it_is_told_that_another_node_leads(shared: Cluster, table:
     at_leader = shared.servers[shared.leader()].leader_database.table(table)
     assert at_leader.count_rows() == 0
     assert at_leader.write(rows(0, 1)) > 0
-
-
-def test_a_callback_of_a_refused_write_that_writes_does_not_stop_the_node(make_cluster: Callable[..., Cluster]) -> None:
-    """It runs on the engine's thread."""
-    cluster = make_cluster()
-    cluster.create_table("t")
-    server = cluster.servers[cluster.follower()]
-    table, node = server.leader_database.table("t"), server._started("a test").node
-    told: queue.SimpleQueue[MarbleError] = queue.SimpleQueue()
-
-    def write_again(_: object) -> None:
-        try:
-            table.write(rows(0, 1))
-        except MarbleError as error:
-            told.put(error)
-
-    eventually(node.confirm_quickly, "a log that is lent")
-    for _ in range(3):
-        registered = threading.Event()
-        node.call(
-            lambda _, registered=registered: registered.wait(WAIT_S), LOCAL_GROUP
-        )  # Else the refusal may come first.
-        table.write_async(rows(0, 1)).add_done_callback(write_again)
-        registered.set()
-        assert "a callback of a write cannot wait" in str(told.get(timeout=WAIT_S))
 
 
 def test_a_table_is_found_by_its_name_alone(shared: Cluster, table: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -369,7 +369,7 @@ def test_a_local_count_fetches_no_rows_and_asks_no_leader(
         assert cluster.servers[node].database.table("t").count_rows() == 100
         for other in {1, 2, 3} - {node}:
             cluster.stop_node(other)
-        monkeypatch.delattr(ClusterClient, "scan")
+        monkeypatch.setattr(ClusterClient, "scan", None)
         assert table.count_rows(consistency="local") == 100
 
 

@@ -54,7 +54,7 @@ def test_only_rows_that_a_filter_leaves_possible_travel(
     ticket = flight.Ticket
     # A small call that gets no answer, so that the stream is asked, too.
     monkeypatch.setattr(SmallReads, "scan", lambda _, __, request: called.append(request))
-    monkeypatch.setattr("marble.client.client.fl.Ticket", lambda data: sent.append(data) or ticket(data))
+    monkeypatch.setattr(flight, "Ticket", lambda data: sent.append(data) or ticket(data))
     assert ids(made.scan(["id"], (pc.field("id") >= 10) & (pc.field("id") < 13), limit=2)) == [10, 11]
     lower, upper = encoded(10, 13)
     # The filter is a range of keys and nothing else, so that the server knows which rows are the first.

@@ -393,6 +393,8 @@ cdef class WriteQueue:
                 self.failures += 1
             self.ready.append(entry)
             return 0
+        if entry.session and not self.session:  # It has expired, and the next link brings another.
+            self.link = None
         if self.link is None and self.ordered:
             # Apply has refused these and then executed this one, so a retry would overtake it.
             for earlier in [*self.ready]:

@@ -1,7 +1,8 @@
 """Errors over Flight: each `MarbleError` becomes a Flight error and the same `MarbleError` again at the other end.
 
 A Flight error carries, in ``extra_info``, a JSON object: ``code`` (a key of `marble.errors.ERROR_CODES`), ``message``, perhaps
-a ``reason``, for a NotLeaderError ``leader`` (``host:port`` or null), and for a NoRoomError ``unread``. Clients in other languages can read it too.
+a ``reason``, for a NotLeaderError ``leader`` (``host:port`` or null), and for a NoRoomError ``unread``.
+Clients in other languages can read it too.
 
 Rule 1: an error without that object says nothing about what happened at the server. For a call that changes something,
 the outcome is then unknown, and only an error that the server itself sent makes it known.
