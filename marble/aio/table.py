@@ -114,7 +114,9 @@ class Table:
             if fits(rows, bytes_max, size_of(rows)):  # Its keys are in the entry once more.
                 changes, conditions = plain._if_absent(info, rows)
                 try:
-                    return await self._calls.send(lambda: self._router.change(changes, conditions), nbytes)
+                    return await self._calls.send(
+                        lambda: plain._route.in_order(self._router.change(changes, conditions), rows), nbytes
+                    )
                 except ConditionError as failed:
                     raise told(failed, conditions) from None
         return await self._send_many(functools.partial(plain._write_stream, data, if_absent))
@@ -134,7 +136,7 @@ class Table:
 
         def check() -> None:
             if given_up.is_set():
-                raise CalledOff("nobody waits for this write any more")
+                raise CalledOff("the write was cancelled")
 
         try:
             return await self._calls.change(send, check)
@@ -345,7 +347,7 @@ class _Reading(database.Scan):
     def _until_stopped(self, batches: Batches) -> Iterator[pa.RecordBatch]:
         for batch in batches:
             if self._stopped:
-                raise CalledOff("nobody waits for these rows any more")
+                raise CalledOff("the read was cancelled")
             yield batch
 
 

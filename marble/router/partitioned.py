@@ -63,19 +63,25 @@ class PartitionedRoute(Route):
     def change_rows(self, kind: EntryKind, rows: pa.RecordBatch) -> Pending:
         change: Pending
         if self.partitions.is_ranged:
-            # A partition refuses all rows of an entry if some have moved, and takes later ones. So only writes of
-            # different keys may be in flight together.
             sending = self._while_keys_move(rows, self.partitions.split, partial(self._request, kind))
-            change = Procedure(sending, bytes_of_buffers(rows))
-            if rows.num_rows <= DISJOINT_KEYS_MAX:
-                change.key = set(self.partitions.codec.encode(rows.select(list(self.table.key))).to_pylist())
-            change = self._moving.through(change)
-        elif len(parts := self.partitions.split(rows)) == 1:
+            return self.in_order(Procedure(sending, bytes_of_buffers(rows)), rows)
+        if len(parts := self.partitions.split(rows)) == 1:
             [number] = parts
             change = self._request(kind, number, rows, partial(self._marked, number))
         else:
             requests = [self._request(kind, number, part) for number, part in parts.items()]
             change = Fanout(requests, partial(combined, self.table, [*parts]))
+        change.key = self._order_key
+        return change
+
+    def in_order(self, change: Pending, rows: pa.RecordBatch) -> Pending:
+        if not self.partitions.is_ranged:
+            return change
+        # A partition refuses all rows of an entry if some have moved, and takes later ones. So only changes of
+        # different keys may be in flight together.
+        if rows.num_rows <= DISJOINT_KEYS_MAX:
+            change.key = set(self.partitions.codec.encode(rows.select(list(self.table.key))).to_pylist())
+        change = self._moving.through(change)
         change.key = self._order_key
         return change
 
@@ -88,10 +94,14 @@ class PartitionedRoute(Route):
         def request(number: int, piece: TableChange) -> Request:
             return GroupPart(self.partitions.group(number), self, [replace(piece, table=self.there)]).request()
 
+        deletion: Pending
         if self.partitions.is_ranged:
-            return self._moving.through(Procedure(self._while_keys_move(change, self.pieces, request)))
-        pieces = self.pieces(change)
-        return Fanout([request(*each) for each in pieces.items()], partial(combined, self.table, [*pieces]))
+            deletion = self._moving.through(Procedure(self._while_keys_move(change, self.pieces, request)))
+        else:
+            pieces = self.pieces(change)
+            deletion = Fanout([request(*each) for each in pieces.items()], partial(combined, self.table, [*pieces]))
+        deletion.key = self._order_key
+        return deletion
 
     def pieces(self, change: TableChange) -> dict[int, TableChange]:
         """What each partition deletes of a range of keys."""

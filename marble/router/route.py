@@ -46,6 +46,10 @@ class Route(abc.ABC):
     def change_rows(self, kind: EntryKind, rows: pa.RecordBatch) -> Pending:
         """A WRITE of `rows`, or a DELETE of these keys, that is not started yet. Each partition does its part as a whole."""
 
+    def in_order(self, change: Pending, rows: pa.RecordBatch) -> Pending:
+        """`change`, which is about `rows` only, in order with the writes of their keys. A write queue does that by itself."""
+        return change
+
     def as_of(self, table: TableInfo) -> Route:
         """The same for reads of a state in which the table had the schema version `table`."""
         former = copy.copy(self)

@@ -10,8 +10,9 @@ import pytest
 from aio.conftest import Connect
 from aio.running import next_turn, noting, run, sending_calls
 
+import marble
 from marble._core.router import Pending
-from marble.aio.calls import AT_ONCE_BYTES_MAX
+from marble.aio.calls import AT_ONCE_BYTES_MAX, COMMITS_MAX
 
 SCHEMA = pa.schema([("id", pa.int64()), ("number", pa.int64()), ("text", pa.string())])
 
@@ -31,6 +32,31 @@ def test_the_later_write_stays(connect: Connect, first: str, partitions: int | N
                 )
             assert (await table.scan(["number"]).to_table())["number"].to_pylist() == [2] * 5
             await db.drop_table("ordered")
+
+    run(main)
+
+
+@pytest.mark.slow(sample=2)
+@pytest.mark.parametrize("by", [None, marble.ranges], ids=["hashes", "ranges"])
+@pytest.mark.parametrize("first", ["delete_range", "if_absent"])
+def test_a_write_overtakes_no_other_kind_of_change(connect: Connect, first: str, by: object) -> None:
+    """More of them are in flight than distributed transactions may be."""
+    ids = range(3 * COMMITS_MAX)
+
+    async def main() -> None:
+        async with connect() as db:
+            table = await db.create_table("kinds", SCHEMA, ["id"], partitions=2, partition_by=by)
+            earlier = [
+                table.delete_range(prefix=id_)
+                if first == "delete_range"
+                else table.write({"id": id_, "number": 1}, if_absent=True)
+                for id_ in ids
+            ]
+            try:
+                await asyncio.gather(*earlier, *(table.write({"id": id_, "number": 2}) for id_ in ids))
+                assert (await table.scan(["number"]).to_table())["number"].to_pylist() == [2] * len(ids)
+            finally:
+                await db.drop_table("kinds")
 
     run(main)
 

@@ -88,7 +88,7 @@ def test_a_change_that_has_begun_goes_on() -> None:
     assert stop.run(change) == "made"
     early = sql_calls.Stop()
     assert early.stop()
-    with pytest.raises(UnavailableError, match="nobody waited"):
+    with pytest.raises(UnavailableError, match="its caller has cancelled"):
         early.run(sql_calls.begin_change)
 
 
