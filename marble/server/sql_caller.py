@@ -244,10 +244,11 @@ class Caller:
         demand(self._context, Access.WRITE, changes[0].table.name)
         for change in changes:
             router = self._router
-            made = (
-                router.change([change])
-                if change.batch is None
-                else router.route(change.table).change_rows(change.kind, change.batch)
-            )
+            if change.batch is None:
+                # It empties the table. No partition loses rows while another one has not been found.
+                router.ready(change.table)
+                made = router.change([change])
+            else:
+                made = router.route(change.table).change_rows(change.kind, change.batch)
             self._index = max(self._index or 0, router.run(made))
         return self._index or 0
