@@ -152,7 +152,7 @@ def test_what_nobody_has_any_more_ends(db: marble.Database, table: marble.Table,
         ({0: 1}, "an index for each partition, 0 to 3"),
         ({0: 1, 1: 1, 2: 1, 3: 1, 4: 1}, "an index for each partition, 0 to 3"),
         ({0: 1, 1: 1, 2: 1, 3: None}, "None in the place of an index"),
-        ({0: 1, 1: 1, 2: 1, 3: -1}, "a whole number"),
+        ({0: 1, 1: 1, 2: 1, 3: -1}, "an integer"),
         ({0: 1, 1: 1, 2: 1, 3: 10**6}, "no entry"),
         ("0", "each with indexes of its own"),
     ],
@@ -290,7 +290,9 @@ def test_following_ends_with_the_drops_when_the_same_client_drops_the_table(
 def test_so_it_does_without_a_cluster(
     db: marble.Database, table: marble.Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(LocalReplica, "drop_table", lambda *_: 0)  # The groups hear of it from their node alone.
+    drop = LocalReplica.drop_table
+    # The partitions learn of it from their node alone.
+    monkeypatch.setattr(LocalReplica, "drop_table", lambda replica, info: 0 if replica.group else drop(replica, info))
     with table.changes() as changes:
         db.drop_table("orders")
         assert [batch["_marble_operation"].to_pylist() for batch in changes] == [["drop"]] * PARTITIONS
