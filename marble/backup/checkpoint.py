@@ -148,7 +148,9 @@ class Checkpoints:
     def read(self, name: str, path: str, offset: int, bytes_max: int) -> bytes:
         """Bytes of the file `path` of the checkpoint `name`. Raises UsageError if there is no such, or not so many."""
         nbytes = self._kept.get(name, {}).get(path)
-        gone = UsageError(f"there is no checkpoint {name[:80]!a} with a file {path[:80]!a} here any more: begin anew")
+        gone = UsageError(
+            f"there is no checkpoint {name[:80]!a} with a file {path[:80]!a} here any more: start the backup again"
+        )
         if nbytes is None:
             raise gone
         self._unread_since.pop(name, None)

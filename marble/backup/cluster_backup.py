@@ -492,7 +492,7 @@ def _put_aside(share: Share, groups: Collection[int], target: Files, told: Progr
     listed = checked_listing(share.begin(), share.name)
     try:
         if not share.applied.keys() <= set(groups):
-            raise ProtocolError(f"{share.name} gives groups that nobody asked for")
+            raise ProtocolError(f"{share.name} sent groups that were not requested")
         identity = fetch_identity(share, listed)
         for folder in DIRECTORIES:
             aside.make_directory(folder)

@@ -490,7 +490,7 @@ class _Taken:
                 self._due.remove(stored)
                 # A table's file has its hash in its name; a part of the log is compared with the node's.
                 if found not in stored and found != _hash(_pieces(share, path, begin, begin + nbytes, None)):
-                    logger.warning("%s/%s/%s is damaged, and is brought anew", self._repository.place, FILES, stored)
+                    logger.warning("%s/%s/%s is corrupt, and is uploaded again", self._repository.place, FILES, stored)
                     del self._there[stored]
                     return False
             begin += nbytes

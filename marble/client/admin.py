@@ -78,7 +78,7 @@ class ClusterAdmin:
             endpoints = {int(node): str(endpoint) for node, endpoint in answer["endpoints"].items()}
             return Membership(Members(**parts, auto_leave=bool(answer["auto_leave"])), endpoints)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
-            raise ProtocolError(f"an answer does not say who takes part: {error!r}") from None
+            raise ProtocolError(f"a response does not list the members: {error!r}") from None
 
     def change_membership(
         self,

@@ -101,9 +101,7 @@ def restore_table(
             raise
         restored = db.table(called)
         if not info.is_same_table(restored.info):
-            raise UsageError(
-                f"somebody dropped table {called!r} meanwhile, and made another: choose a name with --rename"
-            )
+            raise UsageError(f"table {called!r} was dropped and recreated meanwhile: choose a name with --rename")
         rows: int = restored.count_rows()
         return rows
 

@@ -117,7 +117,7 @@ class SecurityConfig:
         tls = self.tls
         if tls is not None and tls.client_ca is not None and self.secret_file is None:
             raise UsageError(
-                "[node.tls] client_ca needs [node] secret_file: nodes and clients share a port, and whoever signs clients' "
+                "[node.tls] client_ca needs [node] secret_file: nodes and clients share a port, and the CA that signs clients' "
                 "certificates could else sign one that makes its holder a node"
             )
 

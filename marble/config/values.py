@@ -23,7 +23,7 @@ def check_int(name: str, value: object, lowest: int, highest: int) -> int:
     """`value`, if it is a whole number from `lowest` to `highest`; else UsageError."""
     # bool is an int in Python, but `max_entry_size = true` in a file is a mistake.
     if isinstance(value, bool) or not isinstance(value, int):
-        raise UsageError(f"{name} must be a whole number, not {shown(value)}")
+        raise UsageError(f"{name} must be an integer, not {shown(value)}")
     if not lowest <= value <= highest:
         raise UsageError(f"{name} is {value}: it must be within {lowest} to {highest}")
     return value

@@ -317,7 +317,7 @@ class Database:
             raise UsageError(f"table {name!r} has no partitions that a node could lead")
         if host is None:
             raise UsageError(
-                f"table {name!r}: no node runs in this process, which is a client of the cluster: partitions() says who leads"
+                f"table {name!r}: no node runs in this process, which is a client of the cluster: partitions() lists the leaders"
             )
         return [number for number in range(info.partitioning.count) if host.leader(info.group(number))]
 

@@ -212,7 +212,7 @@ class TableScanner:
         batch_size: int,
     ) -> None:
         if type(batch_size) is not int or batch_size < 1:
-            raise UsageError(f"batch_size must be a whole number from 1, not {batch_size!r}")
+            raise UsageError(f"batch_size must be an integer from 1, not {batch_size!r}")
         self._names = list(dataset.schema.names) if columns is None else list(columns)
         # A tool may ask for a column twice, or for none, to count rows.
         read = list(dict.fromkeys(self._names))
@@ -238,7 +238,7 @@ class TableScanner:
             return chosen if chosen.schema.equals(self.projected_schema) else _as_before(chosen, self.projected_schema)
         except (KeyError, ValueError, pa.ArrowException) as error:
             raise UsageError(
-                f"table {self._table!r} has other columns than its dataset ({error.args[0]}): make that anew, by db.table(name).dataset()"
+                f"table {self._table!r} has other columns than its dataset ({error.args[0]}): call db.table(name).dataset() again"
             ) from None
 
     def to_batches(self) -> Iterator[pa.RecordBatch]:

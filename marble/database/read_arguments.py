@@ -60,7 +60,7 @@ def check_scan(
 def check_count(value: object, what: str, least: int = 0) -> int | None:
     """Return `value` if it is None or a whole number from `least` on, else raise UsageError."""
     if value is not None and (not is_integer(value) or not least <= value <= INDEX_MAX):
-        raise UsageError(f"{what} must be a whole number from {least}, or None, not {value!r}")
+        raise UsageError(f"{what} must be an integer from {least}, or None, not {value!r}")
     return value
 
 

@@ -771,7 +771,7 @@ class Table:
             if is_of_another(info, since):
                 if not snapshot:
                     raise UsageError(
-                        f"table {info.name!r} was dropped and made anew since that position: begin with snapshot=True, which gives "
+                        f"table {info.name!r} was dropped and recreated since that position: begin with snapshot=True, which gives "
                         "the rows that are there first"
                     )
                 since = None

@@ -114,7 +114,7 @@ def _entry_error(refusal: Refusal, entry: Part) -> MarbleError:
     """For a transaction that is refused as a whole. May raise the error if it is a UsageError."""
     match refusal.code:
         case "too_many_prepared":
-            message = f"{refusal.number} transactions over several partitions are under way here: retry"
+            message = f"{refusal.number} distributed transactions are pending in this partition: retry later"
             return LimitError.of("joint_transactions", message)
         case "clock_behind":
             return UnavailableError(f"the clocks of two partitions differ by {refusal.number} us: retry")

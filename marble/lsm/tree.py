@@ -199,7 +199,7 @@ class TableData:
             try:
                 return keys_in(entries, shapes[each.index], each, info, self.rows_about, limit)
             except CorruptionError as error:
-                _log.warning("table %r does without an index until its file is made anew: %s", info.name, error)
+                _log.warning("table %r does without an index until its file is rebuilt: %s", info.name, error)
                 self.below.forget_index(each.index, error)
         return None
 

@@ -125,7 +125,7 @@ def _check(table: TableInfo, change: Alteration, where: str, floats: bool, agree
 
 
 def _anew(what: str) -> str:
-    return f"make {what} anew under another name, and write the rows of a scan into it"
+    return f"create {what} again under another name, and write the rows of a scan into it"
 
 
 def _check_wider(field: pa.Field, wanted: pa.Field, where: str, floats: bool) -> None:

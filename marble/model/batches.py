@@ -43,7 +43,7 @@ class Unbroken:
 
     def __next__(self) -> pa.RecordBatch:
         if self._broken:
-            raise UsageError("this read was ended by an error or an interrupt, and lacks rows: begin it anew")
+            raise UsageError("this read was ended by an error or an interrupt, and lacks rows: start it again")
         self._broken = True
         batch = next(self._batches, None)
         self._broken = False

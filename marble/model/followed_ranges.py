@@ -84,7 +84,7 @@ class FollowedRanges:
     def _check_not_restored(self, number: int, index: int | None) -> None:
         if index and index > HANDED_OVER and is_restored(self._first_seen.setdefault(number, index), index):
             raise UsageError(
-                "the cluster was restored, and its ranges of keys split anew: follow the table again, with snapshot=True"
+                "the cluster was restored, and its ranges of keys split again: subscribe again, with snapshot=True"
             )
 
     def _begin_state(self, number: int, span: KeySpan, ranges: KeyRanges) -> list[Begin]:

@@ -59,8 +59,6 @@ def check_meant(text: str, cluster: str, node: int, incarnation: str, applied: i
     if known.get(str(node), incarnation) != incarnation:
         if not applied:
             raise UnavailableError(f"the data directory of node {node} was replaced by an empty one: ask another node")
-        raise UsageError(f"node {node} has begun anew with another directory, {elsewhere}").because(
-            Reason.OTHER_CLUSTER
-        )
+        raise UsageError(f"node {node} has restarted with another directory, {elsewhere}").because(Reason.OTHER_CLUSTER)
     if known.get("cluster", cluster) != cluster:
         raise UnavailableError(f"node {node} is {elsewhere}")

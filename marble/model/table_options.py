@@ -75,7 +75,7 @@ def check_options(name: str, schema: pa.Schema, key: Sequence[str], options: Tab
     _check_ttl(where, schema, key, options)
     if options.keep_before and options.ttl_column is not None:
         raise UsageError(
-            f"{where}: keep_before and a ttl do not go together, since nobody is told when a row's time is over: delete old rows with "
+            f"{where}: keep_before and a ttl do not go together, since expiry produces no changes: delete old rows with "
             "delete_range()"
         )
     return options

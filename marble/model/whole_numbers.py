@@ -67,6 +67,6 @@ def whole_max(field: pa.Field, wanted: pa.Field) -> int | None:
 def unfit(table: str, floats: pa.Field, most: int, value: int) -> str:
     """Why a column with `value` cannot become one of floats."""
     return (
-        f"table {table!r}: column {floats.name!r} cannot become {floats.type}, which does not hold every whole number above {most:,}, and "
+        f"table {table!r}: column {floats.name!r} cannot become {floats.type}, which does not hold every integer above {most:,}, and "
         f"there is {value:,}"
     )

@@ -282,7 +282,9 @@ class PendingRequests:
             known = self.driver.peers.keys() | endpoints.keys() | self.endpoints.keys()
             for change in changes:
                 if change.kind is not ChangeKind.REMOVE and change.node not in known:
-                    raise UsageError(f"say where node {change.node} is reached: nobody knows an endpoint of it")
+                    raise UsageError(
+                        f"cannot add node {change.node}: its endpoint is unknown. Give it as {change.node}=HOST:PORT"
+                    )
             self.driver.propose_membership(changes, endpoints, transition, future)
         except (UsageError, NotLeaderError, UnavailableError) as error:
             future.set_exception(self._placed(error))

@@ -127,7 +127,9 @@ class RaftConfig:
         if not 0 <= self.priority <= PRIORITY_MAX:
             raise UsageError(f"priority {self.priority} is not within 0 to {PRIORITY_MAX}")
         if self.lease_reads and not self.check_quorum:
-            raise UsageError("lease_reads need check_quorum: without it nobody waits for a lease to end")
+            raise UsageError(
+                "lease_reads need check_quorum: without it, voters do not wait for the leader's lease to end"
+            )
         if not 0 <= self.clock_drift < 0.5:
             raise UsageError(f"clock_drift {self.clock_drift} is not a fraction from 0 to below 0.5")
         for name in ("quiesce_ticks", "election_spread_ticks"):

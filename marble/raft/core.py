@@ -247,7 +247,7 @@ class Raft(RaftStatus):
             )
         if state.log.applied_index < state.pending_change_index:
             raise UnavailableError(
-                "another change of the membership, or the start of this leadership, is under way: retry"
+                "another change of the membership, or the start of this leadership, is in progress: retry"
             )
         members = state.membership.members
         if changes or not restate:

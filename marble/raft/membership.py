@@ -110,7 +110,7 @@ def change(members: Members, changes: Sequence[Change], transition: Transition) 
     voters = {*members.voters, *(c.node for c in changes if c.kind is ChangeKind.ADD_VOTER)}
     voters -= {c.node for c in changes if c.kind is not ChangeKind.ADD_VOTER}
     if not voters:
-        raise UsageError("the last voter cannot go: nobody could add another")
+        raise UsageError("the last voter cannot go: add another voter first")
     learners = set(members.learners) - set(named)
     becoming = {c.node for c in changes if c.kind is ChangeKind.ADD_LEARNER}
     if transition is Transition.AUTO and len(voters ^ set(members.voters)) <= 1:

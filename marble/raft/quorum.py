@@ -33,7 +33,7 @@ def majority_index(voters: Collection[int], indexes: Mapping[int, int]) -> int:
 
 def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
     """Whether `votes` (True: granted) decide the matter among `voters`. Votes of others do not count."""
-    check(len(voters) > 0, "a vote of nobody")
+    check(len(voters) > 0, "a vote without voters")
     granted = sum(1 for voter in voters if votes.get(voter) is True)
     rejected = sum(1 for voter in voters if votes.get(voter) is False)
     if granted >= quorum_size(len(voters)):

@@ -20,7 +20,7 @@ def check_sender(state: State, message: Message) -> None:
     if message.kind in _BETWEEN_DRIVERS:
         raise ProtocolError(f"a {message.kind.name} is not for the core")
     if message.term == 0 and (message.kind in FROM_LEADER or message.kind in VOTE_REQUESTS):
-        raise ProtocolError(f"node {message.sender} sends a {message.kind.name} of term 0, which nobody leads or wins")
+        raise ProtocolError(f"node {message.sender} sends a {message.kind.name} of term 0, which has no leader")
     rival = message.term == state.term and state.leader not in (NO_NODE, message.sender)
     if message.kind in FROM_LEADER and rival:
         # At most one leader in a term (Raft §5.2): its entries and another's must not mix under one term.

@@ -143,7 +143,7 @@ def bind(
                 )
             raise UsageError(f"{where} belongs to {_owner(found)}, not to {_owner(mine)}: choose another directory")
         if not isinstance(bound, list) or not all(isinstance(voter, int) for voter in bound):
-            raise CorruptionError("the identity file does not say who the first voters were", where, 0)
+            raise CorruptionError("the identity file does not list the initial voters", where, 0)
         incarnation = _parse(number)
         if incarnation is None:
             raise CorruptionError("the identity file does not say which incarnation the directory is", where, 0)

@@ -305,7 +305,7 @@ class Snapshots:
     def offer(self, message: Message) -> Envelope:
         """What offers a peer the snapshot that the core chose for it. Raises UnavailableError if that is not to be had."""
         if self.renewing:
-            raise UnavailableError("the newest snapshot is being made anew")
+            raise UnavailableError("the newest snapshot is being rewritten")
         return self.transfer.offer(message)
 
     def refused(self, message: Message) -> bool:
@@ -364,7 +364,7 @@ class Snapshots:
 
     def restored(self, job: RestoreJob) -> None:
         """`job` has run."""
-        check(self._restore is not None and job is self._restore[1], "a restore finished that was not under way")
+        check(self._restore is not None and job is self._restore[1], "a restore finished that was not in progress")
         self._restore = None
         self._store.unpin(job.info.index)
         self._bytes, self.repair.stalled, self.outdated = 0, None, False

@@ -92,7 +92,7 @@ def read_ahead[A, B](
         while (result := line.next()) is not None:
             yield result.pop()
             if os.getpid() != process:
-                raise UsageError("this scan was begun before a fork, and its threads are the parent's: begin it anew")
+                raise UsageError("this scan was begun before a fork, and its threads are the parent's: start it again")
     finally:
         # In a forked child locks are as somebody held them, for ever.
         if os.getpid() == process:

@@ -82,7 +82,7 @@ ACTIONS: Final = {
     f"A hold ends {UNREAD_MAX_S:g} s after the last such read began, or when {HOLDS_MAX} others of its group were used since.",
     "index_table": 'Add an index to a table, or drop one. Body {"name", "id", "columns": [..], "dropped"}; answers {"changed"}.',
     "lease": 'Take, renew or release a lease. Body: the payload of a LEASE; answers {"index", "term", "value"}.',
-    "members": 'Who takes part. Body empty or {"consistency": "linearizable" or "local"}.',
+    "members": 'The members of the cluster. Body empty or {"consistency": "linearizable" or "local"}.',
     "metrics": "This node's metrics in Prometheus' text format, and no JSON. No body.",
     "note_backup": 'A backup of the cluster is whole: for the metrics of this node. Body {"made_us"}, since 1970; answers {}.',
     "open_session": 'Begin a session, for the stamps of what is to take effect once. No body; answers {"session"}.',

@@ -320,7 +320,7 @@ class FlightSql:
                 raise
             # A repeat would not find the key any more.
             raise OutcomeUnknownError(
-                f"table {name!r} was dropped, and may not have been made anew: create it, and ingest the rows again ({error})"
+                f"table {name!r} was dropped, and may not have been recreated: create it, and ingest the rows again ({error})"
             ) from error
 
     # -- what there is -------------------------------------------------------------------------------------------------

@@ -76,7 +76,7 @@ def target_of(asked: Any, schema: pa.Schema, tables: Sequence[TableInfo], every:
     except UsageError as error:
         raise UsageError(
             f"{error}. The table is as it was: mode 'replace' keeps its key, options and partitions. If it is to have others, drop it "
-            "and make it anew with create_table"
+            "and recreate it with create_table"
         ) from None
 
 

@@ -30,7 +30,7 @@ def running_members(client: ClusterClient, endpoints: Mapping[int, str], asking:
     unclear: dict[int, str] = {}
 
     def ask(node: int, timeout_s: float, wants_tls: bool = False) -> Mapping[str, Any] | None:
-        failed = f"new node {asking} cannot ask node {node} who takes part"
+        failed = f"new node {asking} cannot ask node {node} for the members"
         try:
             found = client.ask_one(endpoints[node], "members", encode_json({"consistency": "local"}), timeout_s)
             return found if found["voters"] else None

@@ -356,7 +356,7 @@ class TablesService:
                 writer.begin(rows.schema)
                 schema = rows.schema
             elif not schema.equals(rows.schema):
-                raise UnavailableError(f"table {name!r} was dropped and created anew meanwhile: open another stream")
+                raise UnavailableError(f"table {name!r} was dropped and recreated meanwhile: open another stream")
             writer.write_with_metadata(rows, pa.py_buffer(wire.encode_index(view.index)))
 
     def _rows(self, reader: Batches) -> Iterator[pa.RecordBatch]:
@@ -524,5 +524,5 @@ def _moment(rest: Sequence[str]) -> tuple[str, int | None]:
     if len(rest) < 2:
         return consistency, None
     if len(rest[1]) > 20 or not (rest[1].isascii() and rest[1].isdigit()) or int(rest[1]) > INDEX_MAX:
-        raise UsageError(f"the index of a read must be a whole number below 2**63, not {rest[1][:80]!r}")
+        raise UsageError(f"the index of a read must be an integer below 2**63, not {rest[1][:80]!r}")
     return consistency, int(rest[1])

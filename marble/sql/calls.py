@@ -74,7 +74,7 @@ class Stop:
     def check(self) -> None:
         """Raise UnavailableError if it was stopped."""
         if self._stopped:
-            raise CalledOff("the statement was stopped: nobody waited for it any more")
+            raise CalledOff("the statement was stopped: its caller has cancelled it")
 
     def begin_change(self) -> None:
         """From here on it goes to its end. Raises as `check`."""
@@ -119,13 +119,13 @@ class _Call:
     def begin(self, thread: threading.Thread | None = None) -> None:
         """It is under way from here on, by a `thread` that is only for it, if one is given.
 
-        Raises UnavailableError if nobody waits for it any more, or the program ends and would not wait for this thread.
+        Raises UnavailableError if the query was cancelled, or the program ends and would not wait for this thread.
         """
         if self.stop is not None:
             self.stop.check()
         with self._lock:
             if self._over.is_set():
-                raise UnavailableError("nobody waits for the query any more")
+                raise UnavailableError("the query was cancelled")
             self._thread = thread
             # In this order: see `_exit`.
             _calls.add(self)

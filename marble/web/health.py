@@ -287,7 +287,7 @@ def _storage(seen: Observation, limits: Limits) -> Check:
         waiting = ", and writes wait," if seen.status.get("stalled") else ""
         return Check(
             False,
-            f"{damaged} files of tables are damaged: reads that need them fail{waiting} until they are fetched anew",
+            f"{damaged} files of tables are damaged: reads that need them fail{waiting} until they are fetched again",
         )
     backlog = seen.status.get("backlog_bytes", 0)
     if backlog > limits.backlog_bytes:

@@ -106,10 +106,10 @@ def test_a_message_may_hold_a_full_append_or_one_large_entry() -> None:
         ({"node_endpoints": {1: "a:1", 2: "a:1"}}, "which number 1 has"),
         ({"node_endpoints": {1: "a:1", "01": "b:1"}}, "names a node twice"),
         ({"election_timeout_ms": 600}, "above twice heartbeat_interval_ms 300.* make it 1500"),
-        ({"election_timeout_ms": 1500.0}, "election_timeout_ms must be a whole number, not float"),
+        ({"election_timeout_ms": 1500.0}, "election_timeout_ms must be an integer, not float"),
         ({"heartbeat_interval_ms": 0}, "heartbeat_interval_ms is 0"),
-        ({"heartbeat_interval_ms": True}, "heartbeat_interval_ms must be a whole number, not bool"),
-        ({"max_entry_size": "16 MiB"}, "max_entry_size must be a whole number, not str"),
+        ({"heartbeat_interval_ms": True}, "heartbeat_interval_ms must be an integer, not bool"),
+        ({"max_entry_size": "16 MiB"}, "max_entry_size must be an integer, not str"),
         ({"max_entry_size": 2**30 + 1}, "max_entry_size is 1073741825"),
         ({"max_log_size": 0}, "max_log_size is 0"),
         ({"max_log_size": 4096}, "max_log_size 4096 must not be below max_entry_size"),
@@ -123,7 +123,7 @@ def test_a_message_may_hold_a_full_append_or_one_large_entry() -> None:
         ({"enable_ssl": "no"}, "enable_ssl must be true or false"),
         ({"lease_reads": "on"}, "lease_reads must be true or false, not str 'on'"),
         ({"snapshot_distance": 0}, "snapshot_distance is 0: it must be within 1"),
-        ({"snapshot_distance": 1e4}, "snapshot_distance must be a whole number, not float"),
+        ({"snapshot_distance": 1e4}, "snapshot_distance must be an integer, not float"),
     ],
 )
 def test_a_wrong_value_is_refused_by_name(changes: dict[str, object], words: str) -> None:
@@ -269,7 +269,7 @@ def test_endpoints_may_be_a_table_of_ids() -> None:
         ("id = 2", "id = 2\nqqq = 1", "it has id, endpoint"),
         ('"data/two"', '""', "data_dir must name a directory"),
         ("0.0.0.0:5002", "0.0.0.0", "listen .* no port"),
-        ("= 1000", '= "1000"', "election_timeout_ms must be a whole number, not str '1000'"),
+        ("= 1000", '= "1000"', "election_timeout_ms must be an integer, not str '1000'"),
         ("= 150", "= ", "not valid TOML"),
         ("[node]", "node = 5\n[other]", "unknown key 'other'"),
         ("127.0.0.1:5003", "127.0.0.1:5001", "number 3 is '127.0.0.1:5001'"),
@@ -344,7 +344,7 @@ def test_a_node_that_joins_need_not_be_among_the_nodes_it_is_told_of() -> None:
         ({"log_level": '"loud"'}, "log_level must be one of DEBUG"),
         ({"retention": "-1"}, "retention is -1"),
         ({"log_format": "1"}, "log_format must be one of text, json, not 1"),
-        ({"priority": "true"}, "priority must be a whole number, not bool"),
+        ({"priority": "true"}, "priority must be an integer, not bool"),
     ],
 )
 def test_a_node_that_cannot_join_like_that_is_refused(changes: dict[str, str], words: str) -> None:

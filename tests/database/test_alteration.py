@@ -255,7 +255,7 @@ def test_who_makes_another_table_hears_how_it_differs(orders: Table, db: Databas
     ("asked", "advice"),
     [
         ({}, "name columns to add, drop, rename or widen"),
-        ({"drop": ["id"]}, "is in the key, which stays as it is: make the table anew under another name"),
+        ({"drop": ["id"]}, "is in the key, which stays as it is: create the table again under another name"),
         ({"rename": {"id": "number"}}, "is in the key"),
         ({"widen": {"city": pa.int64()}}, "cannot become int64.*add a column of that type"),
         ({"widen": {"price": pa.float64()}}, "cannot become double"),

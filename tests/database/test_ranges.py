@@ -109,10 +109,10 @@ def test_constants_of_other_types_lose_no_rows(db: Database, keys: pa.Array, exp
         ({"between": 3}, "between is a pair"),
         ({"between": (("a", None), None)}, "null"),
         ({"prefix": ("a", 1), "between": (1, 2)}, "more values than the key has columns"),
-        ({"limit": -1}, "limit must be a whole number from 0"),
-        ({"limit": True}, "limit must be a whole number"),
-        ({"at_index": -1}, "at_index must be a whole number"),
-        ({"at_index": "1"}, "at_index must be a whole number"),
+        ({"limit": -1}, "limit must be an integer from 0"),
+        ({"limit": True}, "limit must be an integer"),
+        ({"at_index": -1}, "at_index must be an integer"),
+        ({"at_index": "1"}, "at_index must be an integer"),
     ],
 )
 def test_what_makes_no_sense_is_refused_at_once(table: Table, options: dict[str, Any], says: str) -> None:

@@ -289,7 +289,7 @@ def test_who_comes_back_to_another_table_of_that_name_loses_the_rows_of_the_firs
         db.drop_table("t")
         db.create_table("t", schema, ["k"], **division).write(pa.table({"k": range(100, 160)}))
         if division:
-            with pytest.raises(UsageError, match="was dropped and made anew since that position"):
+            with pytest.raises(UsageError, match="was dropped and recreated since that position"):
                 db.table("t").changes(since=position, timeout_s=0)
         position = follow(db, position)
         assert {key for _, key in known} == set(range(100, 160))

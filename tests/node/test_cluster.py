@@ -309,7 +309,7 @@ def test_a_cluster_grows_by_a_node_that_waits_and_loses_one(cluster: Cluster) ->
 def test_changes_that_cannot_be_are_refused_with_the_reason(cluster: Cluster) -> None:
     leader = cluster.lead(1)
     add = [Change(ChangeKind.ADD_VOTER, 4)]
-    with pytest.raises(UsageError, match="say where node 4 is reached"):
+    with pytest.raises(UsageError, match="cannot add node 4"):
         leader.change_membership(add).result(DEADLINE_S)
     with pytest.raises(UsageError, match="nowhere"):
         leader.change_membership(add, {4: "nowhere"})

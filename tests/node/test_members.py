@@ -133,7 +133,7 @@ def test_what_cannot_be_changed_is_refused_and_leaves_nothing_behind() -> None:
         ring[2].driver.propose_membership([Change(ADD, 4)])
     assert ring[1].raft.last_index == last
     driver.propose_membership([Change(ADD, 4)], {4: "host4:1"})
-    with pytest.raises(UnavailableError, match="under way"):
+    with pytest.raises(UnavailableError, match="in progress"):
         driver.propose_membership([Change(ADD, 5)], {5: "host5:1"})
 
 

@@ -86,7 +86,7 @@ def test_an_identity_without_an_incarnation_is_damage(wrong: object) -> None:
 def test_an_identity_without_voters_is_damage() -> None:
     files = disk()
     files.put(IDENTITY_FILE, b'{"format": 1, "cluster_id": "c", "node_id": 1}')
-    with pytest.raises(CorruptionError, match="first voters"):
+    with pytest.raises(CorruptionError, match="initial voters"):
         bind(files, "c", 1, (1,))
 
 

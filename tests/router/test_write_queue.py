@@ -170,9 +170,9 @@ def test_an_expired_session_is_replaced_unless_an_attempt_may_have_taken_effect(
     one.answer(error=OutcomeUnknownError("lost"))
     two.answer(error=NotLeaderError("no"))
     wire.connect()
-    for _ in range(2):
+    for _ in range(2):  # Each entry is tried under its old request id.
         wire.sent.pop(0).answer(error=SessionExpiredError("over"))
-    wire.connect()
+        wire.connect()
     assert [each.request_id for each in wire.answer_all()] == [(SESSION + 1, 1)]
     assert isinstance(unknown.error, SessionExpiredError)
     assert refused.result() == 1

@@ -133,7 +133,7 @@ def test_what_a_node_does_not_hand_out(make_cluster: MakeCluster, tmp_path: Path
             with pytest.raises(UsageError):
                 backend.ask_bytes(endpoint, "read_backup", encode_json({**good, **wrong}))
         backend.ask_one(endpoint, "end_backup", encode_json({"token": begun["token"]}))
-        with pytest.raises(UsageError, match="begin anew"):
+        with pytest.raises(UsageError, match="start the backup again"):
             backend.ask_bytes(endpoint, "read_backup", encode_json(good))
 
 

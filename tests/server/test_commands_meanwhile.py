@@ -142,7 +142,7 @@ def test_another_table_of_its_name_is_not_counted(db: marble.Database, url: str)
 
     make(db, "plain")
     with mock.patch.object(_Target, "open", replace):
-        with pytest.raises(UsageError, match="somebody dropped table 'new'"):
+        with pytest.raises(UsageError, match="table 'new' was dropped"):
             restore_table(url, url, "old", "new")
 
 

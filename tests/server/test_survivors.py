@@ -111,7 +111,7 @@ def test_a_leader_that_is_needed_must_answer_where_it_is_to_be(make_cluster: Mak
     leader, (nowhere,) = cluster.leader(), free_endpoints(1)
     moved = [Change(ChangeKind.ADD_VOTER, leader)]
     with ClusterAdmin(url_of(cluster), timeout_s=WAIT_S) as admin:
-        with pytest.raises(UsageError, match=f"node {leader} runs at .* nobody at {nowhere}"):
+        with pytest.raises(UsageError, match=f"node {leader} runs at .* no node at {nowhere}"):
             admin.change_membership(moved, {leader: nowhere})
         by_name = cluster.config.endpoints[leader].replace("127.0.0.1", "localhost")
         admin.change_membership(moved, {leader: by_name})

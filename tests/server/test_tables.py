@@ -103,7 +103,7 @@ def test_past_states(shared: Cluster, node: int, database: Database, table: str)
     for index in ("x", "-1", "1.5", str(2**64), "9" * 30, "\u0661"):
         path = flight.FlightDescriptor.for_path(table, wire.GET, "local", index)
         writer, reader = shared.client(node).do_exchange(path, options())
-        with refused(UsageError, "whole number"):
+        with refused(UsageError, "integer"):
             reader.read_chunk()
         with refused(UsageError):
             writer.close()

@@ -161,7 +161,7 @@ def test_a_peer_that_is_not_there_is_an_error_that_says_so(stack: contextlib.Exi
         one.connect_to_peer(2, gone, timeout_s=0.2)
     with pytest.raises(UnavailableError, match=f"node 2 at {gone} was not reached in 0 s.*see that it runs"):
         one.send_message(2, b"x", timeout_s=0)
-    with pytest.raises(UnavailableError, match=f"nobody at {other} says who it is.*refused"):
+    with pytest.raises(UnavailableError, match=f"no node at {other} gives its id.*refused"):
         one.connect_to_peer(other)
     with pytest.raises(UsageError, match="node 3 is not connected to: call connect_to_peer"):
         one.send_message(3, b"x")

@@ -53,7 +53,7 @@ def test_right_certificates_are_taken(files: Files) -> None:
 @pytest.mark.parametrize(
     ("node", "credentials", "words"),
     [
-        ({"by": "other"}, client(), "signed by nobody who is trusted here: give the CA"),
+        ({"by": "other"}, client(), "not signed by a trusted CA: give the CA"),
         ({"begins_days": -10, "days": 1}, client(), "has expired: put a new one"),
         ({"begins_days": 10}, client(), "not valid yet, or the clock of this machine"),
         ({"names": ("example.org",)}, client(), "does not name the host by which it was called"),

@@ -325,13 +325,13 @@ class _Demo:
         self._measured += [
             ("written", f"{stats.rows:,} rows in {batches:,} batches, {stats.seconds:.2f} s{failover}"),
             ("rate", f"{stats.rows / seconds:,.0f} rows/s, {stats.nbytes / seconds / 1e6:,.2f} MB/s{failover}"),
-            ("write latency", f"p50 {p50_ms:.2f} ms, p99 {p99_ms:.2f} ms for a batch, {stats.window} under way"),
+            ("write latency", f"p50 {p50_ms:.2f} ms, p99 {p99_ms:.2f} ms for a batch, {stats.window} in flight"),
         ]
         if self._killed:
             measured = "not measured" if stats.failover_s is None else f"{stats.failover_s:.3f} s"
             self._measured += [
                 ("failover", f"{measured} from SIGKILL to the first acknowledged write after it"),
-                ("under way in it", f"{len(stats.failover_latencies_s)} batches, {stats.repeats} writes were repeated"),
+                ("in flight then", f"{len(stats.failover_latencies_s)} batches, {stats.repeats} writes were repeated"),
             ]
 
     def _restart(self, index: int) -> None:

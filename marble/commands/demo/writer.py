@@ -42,7 +42,7 @@ class WriteStats:
     """What the writes came to.
 
     - ``latencies_s``: from the first offer of a batch to its acknowledgement, repeats included, for each batch that the
-      failover did not touch; ``failover_latencies_s`` for those that were under way in it.
+      failover did not touch; ``failover_latencies_s`` for those that were in flight then.
     - ``failover_s``: from `Writer.mark_failure` to the first acknowledgement of a write that was offered after it.
     """
 

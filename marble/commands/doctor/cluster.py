@@ -26,10 +26,10 @@ LAG_ENTRIES_MAX: Final = 10_000
 
 
 _ADVICE: Final = {
-    "engine": "look in its log for why; `py-spy dump --pid` on that machine shows what hangs; start it anew",
+    "engine": "look in its log for why; `py-spy dump --pid` on that machine shows what hangs; restart it",
     "log": "if a sync hangs, look at the disk (iostat, dmesg); if the log stays full, raise max_log_size",
     "apply": "if it does not catch up by itself: look at its disk and at what else runs on that machine",
-    "storage": "write less for a while, or give it a faster disk; damaged files are fetched anew from the others: test the disk",
+    "storage": "write less for a while, or give it a faster disk; corrupt files are fetched from other nodes: test the disk",
     "disk": "make room or enlarge the volume: while it is full the node takes no writes, and may be unable to start",
     "replication": "a peer that is away catches up when it is back. If it is there and the numbers do not fall, "
     "its disk or network is slower than what is written",
@@ -193,7 +193,7 @@ def _check_limits(collector: FindingCollector, statuses: Sequence[Mapping[str, A
         collector.warn(
             "config",
             f"the nodes differ in max_entry_size: {shown}",
-            "give all the same: else it depends on who leads whether a large write is taken",
+            "set the same value on all nodes, or a large write may fail after a change of leader",
         )
 
 

@@ -33,7 +33,7 @@ def check_partitions(collector: FindingCollector, statuses: Sequence[Mapping[str
         elif any(fault.get("live") == 0 for fault in offline):
             advice = "start the nodes that were to give it away, as by a drain: it moves when they are back"
         else:
-            advice = "its nodes reach this machine and elect nobody: look in their logs for 'lost node'"
+            advice = "its nodes reach this machine but elect no leader: look in their logs for 'lost node'"
         collector.problem("partitions", "; ".join(fault_words(offline, LINES_MAX)), advice)
     lacking = [fault for fault in faults if not fault.get("offline")]
     if lacking:

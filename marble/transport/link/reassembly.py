@@ -85,7 +85,7 @@ class Assembly:
             if payload is None:
                 if number - self._next > _AHEAD_MAX or (self._held and self._held_bytes + total > HELD_BYTES_MAX):
                     raise ProtocolError(
-                        f"a part of packet {number} of {total} bytes beside {self._held_bytes} bytes: too much is under way"
+                        f"a part of packet {number} of {total} bytes beside {self._held_bytes} bytes: too much is in flight"
                     )
                 payload = self._held[number] = _Payload(total)
                 self._held_bytes += total

@@ -342,7 +342,7 @@ class FlightTransport(Messaging):
             if cause_of(error) == f"{self.node_id} {NO_PEER_OF} {self.node_id}":
                 return self.node_id
             kind = TurnedAwayError if turns_away(error) else UnavailableError
-            raise kind(f"nobody at {endpoint} says who it is: {cause_of(error)}") from None
+            raise kind(f"no node at {endpoint} gives its id: {cause_of(error)}") from None
 
     def disconnect_from_peer(self, peer: Peer) -> None:
         link = self._find_link(peer)

@@ -178,7 +178,7 @@ class PutReceiver:
         return ended
 
     def take(self, batch: pa.RecordBatch, stamp: Stamp | None = None) -> None:
-        """Send `batch` on its way. Waits while too much is under way.
+        """Send `batch` on its way. Waits while too much is in flight.
 
         Raises
         ------

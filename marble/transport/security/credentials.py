@@ -122,9 +122,7 @@ def credentials_for(
                 f"{url!r} is not encrypted, so that certificates are of no use: write grpc+tls://host:port"
             )
         if bearer is not None:
-            _log.warning(
-                "the token travels unencrypted to %s: whoever sits on the way can take it; use grpc+tls://", url
-            )
+            _log.warning("the token travels unencrypted to %s: it can be intercepted; use grpc+tls://", url)
         return Credentials(token=bearer)
     ca, certificate, key = _file(tls_ca, CA), _file(tls_cert, CERTIFICATE), _file(tls_key, KEY)
     if (certificate is None) != (key is None):

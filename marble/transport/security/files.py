@@ -216,7 +216,7 @@ def read_keys(config: SecurityConfig) -> Security:
     if config.tokens is not None and secret is None and (tls is None or not tls.client_certificates):
         raise UsageError(
             "[node.tokens] needs [node] secret_file or [node.tls] client_certificates = true: nodes bring no token, and "
-            "whoever claims to be one would be believed"
+            "any client could claim to be one"
         )
     return Security(tls, None, secret)
 
@@ -228,7 +228,7 @@ def read_tokens(config: SecurityConfig) -> TokenFile | None:
     tokens = _read_tokens(config.tokens.file)
     if tokens.certificates and (config.tls is None or not config.tls.client_certificates):
         raise UsageError(
-            f"{config.tokens.file}: [certificates] needs [node.tls] client_certificates = true: nobody shows one else"
+            f"{config.tokens.file}: [certificates] needs [node.tls] client_certificates = true: clients send none otherwise"
         )
     return tokens
 

@@ -19,7 +19,7 @@ _CLOSED: Final = (
 _REASONS: Final = (
     (
         ("unable to get local issuer certificate", "self-signed certificate", "self signed certificate"),
-        "its certificate is signed by nobody who is trusted here: give the CA of the cluster "
+        "its certificate is not signed by a trusted CA: give the CA of the cluster "
         "(connect(..., tls_ca=...), --ca, MARBLE_CA; at a node [node.tls] ca)",
     ),
     (

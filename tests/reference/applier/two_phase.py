@@ -68,7 +68,7 @@ class TwoPhase:
             return self.held[step.transaction].time_us
         if len(self.held) >= HELD_MAX:
             raise LimitError.of(
-                "joint_transactions", f"{HELD_MAX} transactions over several partitions are under way here: retry"
+                "joint_transactions", f"{HELD_MAX} distributed transactions are pending in this partition: retry later"
             )
         conditions, operations = payload.decode_together(EntryKind.JOINT, data)
         self.require(conditions)
