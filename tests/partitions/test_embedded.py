@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pytest
@@ -17,6 +18,7 @@ from marble.config import RaftClusterConfig, SecurityConfig
 from marble.database.changes import Changes
 from marble.errors import UnauthenticatedError
 from marble.model.partitioning import group_of
+from marble.node.node import Node
 from marble.types import Role
 
 Make = Callable[..., Cluster]
@@ -143,6 +145,21 @@ def test_changes_go_on_when_the_partition_moves_away(cluster: Cluster) -> None:
         table.write(rows(0, 100, "later"))
         assert len(follow(changes)) == len(mine)
     assert table.count_rows() == 100
+
+
+@pytest.mark.slow
+def test_partitions_are_listed_as_their_leaders_know_them(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower still lists a member that has left until the next heartbeat."""
+    status, left = Node._status, 9
+
+    def lagging(*given: Any) -> dict[str, Any]:
+        found = status(*given)
+        return found if found["role"] == "leader" else found | {"members": [*found["members"], left]}
+
+    monkeypatch.setattr(Node, "_status", lagging)
+    with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as client:
+        for db in (client, *(server.database for server in cluster.servers.values())):
+            assert not any(left in place.nodes for place in db.partitions("orders"))
 
 
 @pytest.fixture

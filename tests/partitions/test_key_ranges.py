@@ -390,14 +390,13 @@ def test_single_rows_are_found_wherever_their_keys_have_moved(
     cluster: Cluster, db: marble.Database, remote: bool
 ) -> None:
 
-    def go_round() -> bool:
+    def go_round() -> None:
         for key in (0, 999):
             n = next(counted)
             known.write(some_rows([key], n))
             assert known.get(key)["n"] == table.scan(between=(key, key)).to_table()["n"][0].as_py() == n
             known.delete(key)
             assert known.get(key) is None
-        return True
 
     counted = itertools.count(2)
     table = db.create_table("events", SCHEMA, ["id"], partition_by=marble.ranges, partitions=2)
@@ -405,7 +404,7 @@ def test_single_rows_are_found_wherever_their_keys_have_moved(
         known = (other if remote else db).table("events")
         go_round()
         table.write(some_rows([*range(1000)], 1))
-        eventually(lambda: go_round() and len(ranges(db).starts) == 2, "a split")
+        eventually(lambda: go_round() or len(ranges(db).starts) == 2, "a split")
         go_round()
 
 
