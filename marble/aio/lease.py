@@ -72,7 +72,7 @@ class _Wanted:
         if request.action is LeaseAction.TAKE:
             self._calls.check_open()  # All give up at once, and not each when closing comes to it.
             if self.is_given_up:
-                raise UsageError(f"lease {request.name!r}: nobody waits for it any more")
+                raise UsageError(f"lease {request.name!r}: the request was cancelled")
         return self._backend.lease(request, timeout_s)
 
 

@@ -45,7 +45,6 @@ class Catalog(Protocol):
     def check_open(self) -> None: ...
     def sleep(self, seconds: float) -> None: ...
     def together(self) -> contextlib.AbstractContextManager[None]: ...
-    def forget_dropped(self) -> None: ...
 
 
 class PartitionPlace(NamedTuple):
@@ -138,7 +137,6 @@ class TablePartitions:
     def _seek(self, number: int, ready_s: float | None) -> GroupRoute:
         catalog, name = self._catalog, self.table.name
         catalog.check_open()
-        catalog.forget_dropped()
         if self.is_dropped:
             self.check_exists()  # A replica of the partition may not know it yet.
         deadline, group = until(catalog.ready_s if ready_s is None else ready_s), self.group(number)

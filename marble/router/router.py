@@ -287,6 +287,7 @@ class Router:
         """The table `name`, if there is one (linearizable). One of this node alone needs no other node."""
         self.check_open()
         known = None if self.host is None else self.host.find_here(name)
+        self._forget_dropped()
         return known if known is not None and known.local else self.catalog.find(name)
 
     def history(self, name: str) -> TableInfo | None:
@@ -416,7 +417,7 @@ class Router:
                 self._groups.pop(group.number, None)
         return [*used.values()]
 
-    def forget_dropped(self) -> None:
+    def _forget_dropped(self) -> None:
         """No node tells of tables that others drop. Asks whenever twice as many have been used."""
         if len(self._partitioned) <= self._forgets_above:
             return

@@ -26,7 +26,7 @@ TIMEOUT_MAX_S: Final = 366 * 86_400.0
 
 
 class CalledOff(UnavailableError):
-    """A call ends because the request was cancelled."""
+    """A call ends because its caller has cancelled it."""
 
 
 class _Here(threading.local):

@@ -24,6 +24,7 @@ from marble.node.node import GROUP
 from marble.runtime.deadlines import TIMEOUT_MAX_S
 from marble.server.action_bodies import AwaitLease
 from marble.server.bodies import aligned
+from marble.server.stopped import abroad
 from marble.transport.port.authentication import demand, may
 from marble.transport.security.tokens import ANYWHERE, Access
 from marble.transport.wire.acks import Ack, encode_ack
@@ -170,4 +171,4 @@ def explain(error: Exception) -> bytes:
     if not isinstance(error, MarbleError):
         _log.error("a call failed", exc_info=error)
         error = InvariantError(f"{type(error).__name__}: {error}")
-    return encode_ack(Ack.of_error(error))
+    return encode_ack(Ack.of_error(abroad(error)))

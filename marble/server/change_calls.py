@@ -21,7 +21,7 @@ from marble.node.feed import LocalFetch
 from marble.node.local_replica import LocalReplica
 from marble.runtime.later import later
 from marble.server.change_streams import HEARTBEAT_S, LeaderCheck, subscribed_group, subscribed_table
-from marble.server.write_streams import abroad
+from marble.server.stopped import abroad
 from marble.transport.port.authentication import demand_lasting
 from marble.transport.security.tokens import Access
 from marble.transport.wire import change_calls as wire

@@ -24,7 +24,7 @@ from marble.model.schema import TableInfo, check_whole
 from marble.node.local_replica import LocalReplica
 from marble.node.node import GROUP
 from marble.router.subscription import Subscription
-from marble.server.write_streams import abroad
+from marble.server.stopped import abroad
 from marble.transport.wire.changes import ChangesTicket, encode_step, stream_schema
 from marble.transport.wire.errors import to_flight_error
 

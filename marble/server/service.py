@@ -59,7 +59,8 @@ from marble.server.change_streams import ChangeStreams
 from marble.server.client_streams import ClientStreams
 from marble.server.flight_sql import ACTIONS as SQL_ACTIONS
 from marble.server.flight_sql import FlightSql
-from marble.server.write_streams import WriteStreams, abroad, chunks_of
+from marble.server.stopped import abroad
+from marble.server.write_streams import WriteStreams, chunks_of
 from marble.sql.processes import QueryProcesses
 from marble.transport.link.pool import GroupClients
 from marble.transport.port.acks import Acks

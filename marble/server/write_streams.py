@@ -24,6 +24,7 @@ from marble.node.engine import NodeStoppedError
 from marble.node.local_replica import ANSWER_MARGIN_S, LocalReplica
 from marble.replica.futures import Committed, OfferStream, then
 from marble.server.actions import may_forward
+from marble.server.stopped import abroad
 from marble.transport.port.authentication import authority
 from marble.transport.port.put_receiver import PutReceiver, StreamEndedError, WriteRoutes
 from marble.transport.port.relay import Relays
@@ -232,11 +233,6 @@ def _in_parts(cut: Iterator[pa.RecordBatch], write: Callable[[pa.RecordBatch], F
     for future in futures:
         future.add_done_callback(end)
     return whole
-
-
-def abroad[E: BaseException](error: E) -> E | UnavailableError:
-    """What a client is told of `error`: that a node stopped by itself is nothing to give up for while there are others."""
-    return UnavailableError(f"{error}: ask another node") if isinstance(error, NodeStoppedError) else error
 
 
 def _ack(committed: Committed) -> acks.Ack:

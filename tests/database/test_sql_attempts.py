@@ -38,7 +38,7 @@ class Busy:
         return self.pool.submit(sql_attempts.attempted, self, step, row)
 
     def await_line(self, length: int) -> None:
-        eventually(lambda: len(sql_attempts._lines._lines.get((self, "hot"), ())) == length, "the line")
+        eventually(lambda: len(sql_attempts._lines._lines.get((id(self), "hot"), ())) == length, "the line")
 
 
 @pytest.fixture

@@ -133,7 +133,7 @@ def test_wrong_content_is_a_result_and_changes_nothing(machine: TableMachine, pr
     apply(machine, write((1, "a")))
     before, wrong, after = apply(machine, write((2, "b")), proposal, write((3, "c")))
     assert (before, after) == (Result(1), Result(1))
-    assert wrong.error_code == "usage"
+    assert wrong.error().code == "usage"
     assert message in wrong.message
     with pytest.raises(UsageError, match=r"table|record batch"):
         wrong.raise_for_error()

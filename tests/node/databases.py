@@ -1,5 +1,7 @@
 """A database on a node that a test has set up itself."""
 
+from __future__ import annotations
+
 from marble import Database
 from marble.lsm.machine import TableMachine
 from marble.node.host import NodeHost

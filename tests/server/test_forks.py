@@ -229,7 +229,7 @@ db = marble.open(sys.argv[1])
 table = db.create_table("t", pa.schema([("id", pa.int64())]), ["id"])
 changes = table.changes()
 table.write(pa.record_batch({"id": [0]}))
-with db._router.host.catalog.node.inbox.lock, db._router.host.catalog.machine.outcomes._news:  # as other threads may have them
+with db._router.host._lock, db._router.host.catalog.machine.outcomes._news:  # as other threads may have them
     child = os.fork()
     if child == 0:
         signal.alarm(20)

@@ -62,7 +62,7 @@ import sys, marble, marble.client.client
 marble.client.remote_group.LEASE_WAIT_S = 30
 with marble.connect(sys.argv[1]) as db:
     if sys.argv[2] == "by an action":
-        db._router.cluster._call_streams.close()
+        db._router.cluster._call_streams.at = lambda *_: None
     try:
         db.lease(sys.argv[2], ttl_s=600).__enter__()
     except KeyboardInterrupt:
@@ -208,11 +208,11 @@ def test_who_waits_counts_the_time_of_the_holder_of_now(db: Database, monkeypatc
     """Not that of the one before, although nothing moves the log's time on, and each call ends before the lease does."""
     plain = type(db._router.catalog).await_lease
 
-    def await_lease(backend: Any, name: str, free_s: float, timeout_s: float, waited_s: float) -> bool:
+    def await_lease(backend: Any, name: str, free_s: float, timeout_s: float, *rest: Any) -> bool:
         if first.is_held:
             first.release()
             silence(db.lease(name, ttl_s=1).__enter__())
-        return plain(backend, name, free_s, min(timeout_s, 0.2), waited_s)
+        return plain(backend, name, free_s, min(timeout_s, 0.2), *rest)
 
     monkeypatch.setattr(type(db._router.catalog), "await_lease", await_lease)
     with db.lease("handed on", ttl_s=600) as first, db.lease("handed on", timeout_s=WAIT_S) as third:

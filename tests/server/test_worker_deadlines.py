@@ -12,7 +12,7 @@ from server.cluster import SCHEMA, free_endpoints, rows
 
 import marble
 from marble.errors import OutcomeUnknownError, UnavailableError
-from marble.node import local
+from marble.node import local_replica
 from marble.node.pending_requests import PendingRequests
 from marble.raft.core import Raft
 
@@ -32,7 +32,7 @@ def workers(
         with marble.connect("grpc://" + ",".join(config.endpoints.values())) as patient:
             patient.create_table("t", SCHEMA, ["id"]).write(rows(0, 1))
             monkeypatch.setattr(PendingRequests, "tick", lambda self, now: False)
-            monkeypatch.setattr(local, "ANSWER_MARGIN_S", 2 * DEADLINE_S)
+            monkeypatch.setattr(local_replica, "ANSWER_MARGIN_S", 2 * DEADLINE_S)
             monkeypatch.setattr(Raft, "tick", lambda *_: None)
             leader = three.pop(patient.status()["leader_id"] - 1)
         yield [leader, *three]

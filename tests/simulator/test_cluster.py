@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -74,9 +73,9 @@ def test_lines_are_refused_in_their_middle() -> None:
 
 
 def test_routed_writes_share_entries_and_meet_each_kind_of_failure() -> None:
-    injected = sum((simulate("router", seed, 5000, nodes=3).injected for seed in range(1, 4)), Counter())
+    injected = {each for seed in (1, 2, 3) for each in simulate("router", seed, 5000, nodes=3).injected}
     kinds = "Resend", "UnavailableError", "OutcomeUnknownError", "SessionExpiredError"
-    assert {"routed writes that shared an entry", *(f"routed writes that met {kind}" for kind in kinds)} <= {*injected}
+    assert {"routed writes that shared an entry", *(f"routed writes that met {kind}" for kind in kinds)} <= injected
 
 
 def test_sessions_end_while_writes_are_in_flight() -> None:

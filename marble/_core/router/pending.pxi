@@ -91,7 +91,8 @@ cdef class Pending:
 
     cdef int launch(self, int mode) except -1:
         """Starts it now, or when its sequencer admits it."""
-        return self.start(mode) if self.sequencer is None else self.sequencer.enter(self, mode)
+        cdef Sequencer sequencer = self.sequencer
+        return self.start(mode) if sequencer is None else sequencer.enter(self, mode)
 
     cdef int start(self, int mode) except -1:
         self.started = True
@@ -251,4 +252,5 @@ cdef class Procedure(Pending):
         return step.launch(mode)
 
     cdef int expire(self, double now) except -1:
-        return Pending.expire(self, now) if self.current is None else self.current.expire(now)
+        cdef Pending current = self.current  # It may complete, which drops the attribute's reference.
+        return Pending.expire(self, now) if current is None else current.expire(now)

@@ -88,7 +88,8 @@ cdef class Sequencer:
     cdef bint await_shrinking(self, double deadline) except -1:
         if self.shrunk is None:
             self.shrunk = Pending()
-        return deadline > monotonic() and self.shrunk.join(deadline - monotonic())
+        cdef Pending shrunk = self.shrunk  # A call through the attribute would hold no reference.
+        return deadline > monotonic() and shrunk.join(deadline - monotonic())
 
     cdef bint admits(self, Pending change) except -1:
         if self.holds or self.running >= self.running_max:

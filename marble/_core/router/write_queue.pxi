@@ -93,7 +93,7 @@ cdef class Request(Pending):
         self.route = None  # Last: this may release the database.
         return 0
 
-    cdef bint is_quiet(self):
+    cdef bint is_quiet(self) noexcept:
         """Whether its completion runs no Python code."""
         cdef Pending root = self if self.parent is None else self.parent
         return self.done or (self.attended and self.callbacks is None and root.callbacks is None)
@@ -122,7 +122,7 @@ cdef class Entry:
                 return False
         return True
 
-    cdef bint is_finished(self):
+    cdef bint is_finished(self) except -1:
         for request in self.requests:
             if not (<Request>request).done:
                 return False
@@ -322,7 +322,7 @@ cdef class WriteQueue:
             raise
         return 0 if refusal is None else self.take_answer(entry, None, 0, refusal)
 
-    cdef void count(self, Entry entry, int sign):
+    cdef void count(self, Entry entry, int sign) except *:
         self.bytes_in_flight += sign * entry.nbytes
         self.requests_in_flight += sign * len(entry.requests)
         self.conditionals += sign * entry.conditional
@@ -428,7 +428,7 @@ cdef class WriteQueue:
 
     # Deadlines.
 
-    cdef double deadline_of(self, Request request):
+    cdef double deadline_of(self, Request request) noexcept:
         """A long queue is no failure while it moves, unless a caller blocks."""
         return request.deadline if request.attended or not self.ordered else max(request.deadline, self.answered_at + self.timeout_s)
 

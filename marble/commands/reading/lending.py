@@ -9,7 +9,7 @@ import threading
 from typing import IO, Any, Final
 
 RETURN_S: Final = 5.0
-"""How long that may take before the request was cancelled."""
+"""How long that may take before nobody waits for it any more."""
 
 
 class Lent:
