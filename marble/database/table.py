@@ -74,7 +74,7 @@ in_transaction: Final[ContextVar[object]] = ContextVar("in_transaction", default
 """The router of the transaction whose block this is."""
 
 ROOMY_ENTRY_BYTES: Final = 128 * 1024
-"""All rows that the native check accepts fit into an entry of this size. Where entries are smaller, rows are measured."""
+"""All batches that the native check accepts fit into an entry of this size. Where entries are smaller, rows are measured."""
 
 
 _PLAIN_VALUES: Final = frozenset({bytes, str, int, bool, datetime, date, Decimal, UUID})
@@ -327,7 +327,7 @@ class Table:
         route = self._route
         try:
             rows = route.plain.rows_of(data) if self._is_roomy and self._divider is None else None
-            if rows is None:
+            if rows is None or not (rows is data or fits(rows, ROOMY_ENTRY_BYTES)):  # A dict may have any size.
                 data = rows_for(route.table, data, route.plain)
                 rows = self._one_entry(route.table, data)
             index = None if rows is None else self._router.run(route.change_rows(_WRITE, rows))

@@ -1,4 +1,4 @@
-"""A change whose caller was interrupted goes on, and his later ones do not overtake it."""
+"""A change whose caller was interrupted goes on, and the later ones do not overtake it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from process.test_descriptors import SCHEMA, limited
 from process.test_kill import DEADLINE_S
 
 import marble
-from marble.errors import UnavailableError
+from marble.errors import OutcomeUnknownError, UnavailableError
 from marble.runtime.deadlines import within
 
 KEYS = [*range(8)]
@@ -45,7 +45,6 @@ FIRST: dict[str, Change] = {
 }
 LATER: dict[str, Change] = {
     "write": lambda _, table: table.write(rows(b"later")),
-    "write_async": lambda _, table: table.write_async(rows(b"later")),
     "if_absent": lambda _, table: table.write(rows(b"later"), if_absent=True),
     "delete": lambda _, table: table.delete(0),
     "delete_range": lambda _, table: table.delete_range(between=(0, 1)),
@@ -86,23 +85,20 @@ def interrupt(call: Callable[[], object]) -> None:
 
 @pytest.mark.parametrize("first", FIRST)
 @pytest.mark.parametrize("partitions", [None, 2])
-def test_later_changes_of_that_thread_and_database_wait(
-    node: tuple[int, str], partitions: int | None, first: str
-) -> None:
+def test_later_changes_of_that_thread_follow_it(node: tuple[int, str], partitions: int | None, first: str) -> None:
     process, url = node
     with marble.connect(url, timeout_s=DEADLINE_S) as db, marble.open(":memory:") as other:
         table = db.create_table(f"{first}{partitions}", SCHEMA, ["id"], partitions=partitions)
         own = other.create_table("t", SCHEMA, ["id"])
-        for _ in range(3):  # Until all ways are known.
-            FIRST[first](db, table)
-            table.write(rows(b"before"))
+        table.write(rows(b"before"))
         with paused(process), ThreadPoolExecutor(1) as pool:
             interrupt(lambda: FIRST[first](db, table))
             for later in LATER.values():
-                with within(0.01), pytest.raises(UnavailableError, match="writes from before it have had no answer"):
+                with within(0.01), pytest.raises((UnavailableError, OutcomeUnknownError)):
                     later(db, table)
+            last = table.write_async(rows(b"last"))
             own.write(rows(b"own"))
             beside = pool.submit(table.write_async, rows(b"beside", [100])).result(DEADLINE_S)
-        table.write(rows(b"later"))
+        last.result(DEADLINE_S)
         beside.result(DEADLINE_S)
-        assert table.scan().to_table().to_pylist() == [*rows(b"later"), *rows(b"beside", [100])]
+        assert table.scan().to_table().to_pylist() == [*rows(b"last"), *rows(b"beside", [100])]

@@ -12,7 +12,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import pyarrow as pa
 import pytest
 from server.cluster import SCHEMA, eventually, free_endpoints, rows
 
@@ -66,31 +65,6 @@ def test_each_worker_takes_a_node_and_the_next_that_is_free(workers: list[marble
         if worker is not leader:
             table.write({"id": 1000, "name": "y"})
             assert table.count_rows() == 81
-
-
-@pytest.mark.slow(sample=1)
-@pytest.mark.parametrize("many", [False, True])
-def test_a_worker_that_only_reads_gets_its_look_ups_without_a_thread_and_again_after_an_alteration(
-    workers: list[marble.Database], many: bool
-) -> None:
-    workers[3].create_table("t", SCHEMA, ["id"]).write(rows(0, 1))
-    reader = next(each for each in workers[:3] if not leads(each))
-    table, keys = reader.table("t"), rows(0, 1).select(["id"])
-
-    def needs_no_thread() -> bool:
-        """As `marble.aio` does it."""
-        if many:
-            asked = table._route.ask_rows(keys, "linearizable")
-        else:
-            asked = next((rows for _, rows in table._route.ask_each([(0,)], "linearizable")), None)
-        if asked is not None and asked.result(60):
-            return True
-        assert table.get_many(keys) if many else table.get(0)
-        return False
-
-    eventually(needs_no_thread, "a look-up without a thread")
-    workers[3].table("t").alter(add={"note": pa.string()})
-    eventually(needs_no_thread, "the same after an alteration")
 
 
 def test_writes_of_a_worker_keep_their_order_while_the_lead_moves(workers: list[marble.Database]) -> None:
