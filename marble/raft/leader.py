@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from marble.errors import LimitError, NotLeaderError, UnavailableError, UsageError
+from marble.errors import LimitError, NotLeaderError, UnavailableError, UsageError, check
 from marble.raft.membership import Membership, leave
 from marble.raft.messages import REPLICATION, Message, MessageKind
 from marble.raft.quorum import VoteResult
@@ -127,6 +127,7 @@ def apply_membership(state: State, members: Members) -> None:
             state.send(MessageKind.TIMEOUT_NOW, heir)
         state.become_follower(state.term, NO_NODE)
         return
+    check(state.id in members.all, "a leader is a member")  # The replicator relies on that.
     if state.transferee != NO_NODE and not state.membership.is_voter(state.transferee):
         state.set_transferee(NO_NODE)
     state.idle_ticks = 0

@@ -13,6 +13,7 @@ from typing import Final
 from marble.errors import SessionExpiredError
 from marble.model.machine import Result
 from marble.raft.core import Raft
+from marble.raft.leader import has_lease
 from marble.raft.messages import Message, MessageKind
 from marble.replica.cluster_clock import SLACK_US
 from marble.replica.driver import Driver
@@ -56,6 +57,8 @@ def after_input(ledger: Ledger, raft: Raft, cores: Mapping[int, Raft]) -> None:
             leader_append_only(raft, seen)
         if raft.lease_until_us and term < ledger.last_leader[0]:
             no_lease_beside_a_later_leader(ledger, raft)
+        if raft.lease_until_us and term in ledger.handed_over:
+            hold(not has_lease(raft._state), f"node {raft.id} reads by its lease after it has sent TimeoutNow")
         seen.last = raft.last_index
         seen.last_term = raft.log.last_term
     if raft.commit_index != seen.commit:

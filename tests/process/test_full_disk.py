@@ -74,11 +74,12 @@ print("whole")
 
 OWN_WRITES = """
 import random, sys
+from unittest import mock
 import pyarrow as pa
 from marble._core.apply import Applier
-from marble._core.node import Replicators, write_local
+from marble._core.node import LocalConnection, LocalLink, Replicators
 from marble._core.raft import Proposal
-from marble._core.rows import PlainTable
+from marble._core.router import WAITS
 from marble.raft.config import RaftConfig
 from marble.types import EntryKind, Members
 from marble.logstore.log import Log
@@ -96,7 +97,9 @@ class Owner:
 
 def write(nbytes):
     rows = pa.record_batch({"id": [1], "text": ["x" * nbytes]})
-    write_local([(replicator, [(PlainTable(1, rows.schema, [0]), rows)])], 16 << 20, 0.001)
+    link = LocalLink(LocalConnection(replicators, 16 << 20, None), replicator, 0, False, lambda *_: 1)
+    assert link.send(mock.Mock(is_quiet=False), EntryKind.WRITE, 1, 0, 0, rows) is None
+    link.flush(WAITS)
     return replicator.log.persisted_index == replicator.log.last_index
 
 files = SystemFiles(sys.argv[1])

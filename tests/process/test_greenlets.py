@@ -28,10 +28,10 @@ place, directory = sys.argv[1:]
 try:
     with {opened} as db:
         table = db.create_table("t", pa.schema([("id", pa.int64())]), ["id"], exist_ok=True)
-        with db.lease("mine"):
-            print(table.get(1), table.scan().to_table().num_rows)
+        print(table.get(1), table.scan().to_table().num_rows)
         gevent.joinall([gevent.spawn(table.get, number) for number in range(8)], raise_error=True)
-        table.write({{"id": 2}})
+        with db.lease("mine"):
+            table.write({{"id": 2}})
         print(table.get(2))
 except marble.UsageError as error:
     print(error)
