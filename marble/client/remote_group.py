@@ -32,11 +32,13 @@ from marble.errors import (
     UnavailableError,
 )
 from marble.model.alteration import Alteration
+from marble.model.changes import ChangesRequest
 from marble.model.partitioning import Division
 from marble.model.refusals import is_of_stranger
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.router.connections import RETRIED
+from marble.router.subscription import Failover, Subscription
 from marble.runtime.deadlines import in_time, until, within
 from marble.runtime.main_thread import interruptible
 from marble.runtime.threads import check_real
@@ -211,6 +213,9 @@ class RemoteGroup(RemoteReads):
             self._closed.wait(max(0.0, min(min(free_s, timeout_s) - (time.monotonic() - begun), RETRY_WAIT_MAX_S)))
             self._check_open()
             return time.monotonic() - begun < timeout_s
+
+    def changes(self, request: ChangesRequest, failover: Failover | None = None) -> Subscription:
+        return Subscription(self.change_source(), request)
 
     def change_source(self) -> RemoteSource:
         """The change feed of this group in the cluster."""

@@ -299,8 +299,6 @@ class LocalReplica:
         # As `view` does, step by step: a call costs about as much as finding the row.
         group, machine, replica = self._group_of(True) if table.local else self._shared
         if consistency == "linearizable" and not replica.alone:
-            if self.node.is_behind(group):
-                return False  # Another node may have to answer.
             self.confirm(group)
         try:
             view = machine.read(table.id)

@@ -86,6 +86,9 @@ class GroupTables(Protocol):
         told first. `detached`: return a future where the wait needs no thread. That may fail or never end, if the node goes.
         """
 
+    def changes(self, request: ChangesRequest, failover: Failover | None = None) -> Subscription:
+        """`failover`: where the subscription of a single replica goes on."""
+
     def status(self) -> dict[str, Any]: ...
 
     def create_table(
@@ -124,8 +127,6 @@ class Replica(GroupTables, Protocol):
 
     def confirm(self) -> None:
         """Wait until it has applied all that was committed before the call."""
-
-    def changes(self, request: ChangesRequest, failover: Failover | None = None) -> Subscription: ...
 
     def get_each(
         self, asked: Sequence[tuple[Self, TableInfo, pa.RecordBatch]], consistency: str

@@ -15,7 +15,7 @@ from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
 from marble._core.router import MAY_BLOCK, Request, Sequencer, WriteQueue
-from marble._core.threads import undisturbed
+from marble._core.threads import assigned, undisturbed
 from marble.errors import (
     CorruptionError,
     ForbiddenError,
@@ -35,7 +35,7 @@ from marble.model.schema import TableInfo
 from marble.router.connections import RETRIED, Cluster, GroupTables, Host, Remote, Replica
 from marble.router.subscription import Failover, Subscription
 from marble.router.tasks import Tasks
-from marble.runtime.deadlines import left_s, within
+from marble.runtime.deadlines import THIS_CALL, within
 from marble.types import EntryKind
 
 RETRY_WAIT_MIN_S: Final = 0.01
@@ -97,43 +97,40 @@ class Group:
         self, read: Callable[[GroupTables], T], table: TableInfo | None = None, consistency: str = "linearizable"
     ) -> T:
         """What `read` finds at the own node, if that can answer, and else at others."""
-        return self._read(read, read, table, consistency)
-
-    def _read[T](
-        self, here: Callable[[Replica], T], there: Callable[[Remote], T], table: TableInfo | None, consistency: str
-    ) -> T:
-        replica = self.reader(table, consistency)
-        if replica is None:
-            return self._read_remote(here, there)
-        if self._nodes.cluster is None or self.number == LOCAL_GROUP:
-            return here(replica)
-        assert self.host is not None
-        begun, timeout_s = time.monotonic(), self._nodes.timeout_s
+        host, cluster, _, timeout_s, _ = self._nodes
+        if host is not None and (cluster is None or self.number == LOCAL_GROUP):
+            if (replica := host.replica(self.number)) is None:
+                raise self._not_here()
+            return read(replica)
+        if host is None or (replica := host.reader(self.number, table, consistency)) is None:
+            return self._read_remote(read)
+        begun = time.monotonic()
         try:
-            if consistency == "local" or self.host.is_alone(self.number):
-                return here(replica)
-            with within(left_s(timeout_s) / 2):
-                return here(replica)
+            if consistency == "local" or host.is_alone(self.number):
+                return read(replica)
+            # As `within`, whose calls would cost a tenth of a look-up.
+            with assigned(THIS_CALL, "deadline", (begun + min(begun + timeout_s, THIS_CALL.deadline)) / 2):
+                return read(replica)
         except NotLeaderError, UnavailableError:
-            if not self.host.fails_over(self.number):
+            if not host.fails_over(self.number):
                 raise
         except CorruptionError:
-            if not self.host.prefers_own(self.number):
+            if not host.prefers_own(self.number):
                 with contextlib.suppress(UnavailableError):
-                    return self._read_remote(here, there)  # Others may have the file.
+                    return self._read_remote(read)  # Others may have the file.
             raise
         with within(begun + timeout_s - time.monotonic()):
-            return self._read_remote(here, there)
+            return self._read_remote(read)
 
-    def _read_remote[T](self, here: Callable[[Replica], T], there: Callable[[Remote], T]) -> T:
+    def _read_remote[T](self, read: Callable[[GroupTables], T]) -> T:
         if self.remote is None:
             raise self._not_here()
         try:
-            return there(self.remote)
+            return read(self.remote)
         except UnauthenticatedError, ForbiddenError:
             # A program that only reads its own node needs no token.
             if self.host and self.host.prefers_own(self.number) and (replica := self.host.replica(self.number)):
-                return here(replica)
+                return read(replica)
             raise
 
     def find(self, name: str) -> TableInfo | None:
@@ -153,17 +150,14 @@ class Group:
                 lambda: self._other_nodes().change_source(), self._is_stall if own else _is_about_replica
             )
 
-        def there(remote: Remote) -> Subscription:
-            return Subscription(remote.change_source(), request)
-
         try:
             if self.host is not None and (remains := self.host.remains(self.number)) is not None:
                 return remains.changes(request, failover)
-            return self._read(lambda here: here.changes(request, failover), there, None, "linearizable")
+            return self.read(lambda tables: tables.changes(request, failover))
         except UsageError as error:
             if own or failover is None or self.host is None or not is_too_old(error):
                 raise
-            return there(self._other_nodes())  # Another node may keep more.
+            return self._other_nodes().changes(request)  # Another node may keep more.
 
     def _is_stall(self, error: MarbleError) -> bool:
         return isinstance(error, UnavailableError) and self.host is not None and self.host.is_stalled()

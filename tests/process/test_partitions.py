@@ -50,7 +50,9 @@ def cluster(tmp_path: Path) -> Iterator[tuple[Nodes, list[str]]]:
 def command(*words: str) -> str:
     """What `marble` prints."""
     call = [sys.executable, "-P", "-m", "marble.commands.cli", *words]
-    return subprocess.run(call, capture_output=True, text=True, timeout=2 * DEADLINE_S, check=True).stdout
+    done = subprocess.run(call, capture_output=True, text=True, timeout=2 * DEADLINE_S)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
 @pytest.mark.timeout(900)

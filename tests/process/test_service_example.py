@@ -178,7 +178,7 @@ def test_a_browser_that_was_away_for_too_long_hears_so(tmp_path: Path) -> None:
         async with marble.aio.open(tmp_path, changes_bytes_max=0) as db:
             orders = await db.create_table("orders", example["ORDERS"], key=["id"])
             seen = [await orders.write({"id": str(number), "item": "pen"}) for number in range(3)]
-            await asyncio.wrap_future(db._router.host.catalog.node.snapshot(0))
+            await asyncio.wrap_future(db._plain._router.host.catalog.node.snapshot(0))
             answer = await example["events"](example["Shop"](db, orders, orders), seen[0])
             return [event async for event in answer.body_iterator]
 
