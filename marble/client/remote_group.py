@@ -261,7 +261,7 @@ class RemotePartition(RemoteGroup):
         return status if status["role"] == "leader" else self._leader_status(status["leader_endpoint"]) or status
 
     def _leader_status(self, endpoint: str | None) -> dict[str, Any] | None:
-        """None unless the node at `endpoint` answers and leads. A follower may still list members that have left."""
+        """None unless the node at `endpoint` answers, leads and has space. A follower may still list members that have left."""
         if not endpoint or self._tracker.is_silent(endpoint):
             return None
         try:
@@ -270,7 +270,7 @@ class RemotePartition(RemoteGroup):
             if isinstance(error, UnavailableError) and not is_refusal(error):
                 self._tracker.fell_silent(endpoint)
             return None
-        if status["role"] != "leader":
+        if status["role"] != "leader" or status.get("lacks_space"):
             return None
         self._tracker.leader = endpoint
         return status

@@ -205,7 +205,7 @@ def _latest_status(group: Group) -> dict[str, Any]:
     status = group.status()
     if group.host is not None and group.remote is not None and status["leader_id"] and status["role"] != "leader":
         with contextlib.suppress(MarbleError), within(CONFIRM_S):
-            if (other := group.remote.status())["role"] == "leader":
+            if (other := group.remote.status())["role"] == "leader" and not other.get("lacks_space"):
                 return other
     return status
 

@@ -25,7 +25,7 @@ def rows(first: int, count: int) -> pa.RecordBatch:
 def test_a_database_keeps_to_its_limit_while_it_is_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     limit, count = 4 * MIB, 500
     monkeypatch.setattr(memory_shares, "MEMORY_BYTES_MIN", limit)
-    monkeypatch.setattr(marble.node.local, "MEMORY_BYTES_MIN", limit)
+    monkeypatch.setattr("marble.node.local.MEMORY_BYTES_MIN", limit)
     with marble.open(tmp_path, memory_bytes_max=limit, max_entry_size=MIB // 2) as db:
         plain = db.create_table("plain", SCHEMA, ["id"])
         spread = db.create_table("spread", SCHEMA, ["id"], partitions=4)

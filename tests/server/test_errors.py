@@ -218,7 +218,7 @@ def test_nothing_else_is_taken_for_a_limit() -> None:
 
 
 def test_each_limit_is_raised_somewhere() -> None:
-    files = [path for kind in ("*.py", "*.pxi") for path in Path(marble.__file__).parent.rglob(kind)]
+    files = [path for kind in ("*.py", "*.pxi") for path in (Path(__file__).parents[2] / "marble").rglob(kind)]
     named = re.compile(r'(?:(?:LimitError|NoRoomError)\.of|OpenStreams)\(\s*"(\w+)"')
     assert {name for path in files for name in named.findall(path.read_text())} == set(LIMITS)
 

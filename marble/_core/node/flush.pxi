@@ -11,7 +11,7 @@ cdef enum Flusher:
     WRITER  # It calls `write_logs` next.
     ENGINE  # It holds the GIL, and looks for remaining work by itself.
 
-# The committing thread applies at most so much, and leaves the rest to the engine: it has a stream or a caller to serve.
+# Committing threads apply at most so much between two turns of the engine, which keeps the memory limit.
 cdef uint64_t INLINE_BYTES_MAX = 256 << 10
 cdef int INLINE_RUNS_MAX = 4
 
@@ -89,7 +89,7 @@ cdef EntriesRef begin_inline_apply(Replicator self) noexcept nogil:
         first, end = self.log.applied_index + 1, min(self.log.applicable(), self.inline_limit) + 1
         if self.applying or self.engine_applies or self.writes.empty() or first >= end or first < self.buffer.first():
             return entries
-        if self.log.size_of(first, end) > INLINE_BYTES_MAX:
+        if self.inline_bytes + self.log.size_of(first, end) > INLINE_BYTES_MAX:
             return entries
         entries = self.buffer.read(first, end)
         self.applying = entries.get() != NULL
