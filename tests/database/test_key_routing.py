@@ -7,10 +7,10 @@ import threading
 import pyarrow as pa
 import pytest
 
-from marble.router.key_routing import KeyRouting
 from marble.model.key_ranges import KeyRanges
 from marble.model.partitioning import Partitioning
 from marble.model.schema import TableInfo
+from marble.router.key_routing import KeyRouting
 
 
 def split_at(*starts: bytes) -> TableInfo:

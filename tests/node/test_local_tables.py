@@ -111,4 +111,6 @@ def test_a_group_that_rests_does_not_hold_the_log_over_short_lives(
             table = db.create_table("busy", SCHEMA, ["id"], exist_ok=True)
             for future in [table.write_async(rows(0, 200)) for _ in range(60)]:
                 future.result(30)
-            db._router.host.catalog.node.snapshot().result(30)  # The next life has nothing to replay, and so to count as its own.
+            db._router.host.catalog.node.snapshot().result(
+                30
+            )  # The next life has nothing to replay, and so to count as its own.
