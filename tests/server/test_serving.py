@@ -345,7 +345,8 @@ def test_without_a_majority_a_worker_ends_in_time_whatever_it_writes_into_partit
         with marble.serve(config, tmp_path) as other, marble.serve(config, tmp_path):
             other.create_table("t", SCHEMA, ["id"], partitions=24)
             table = db.table("t")
-            table.write(rows(0, 200))
+            # The first write opens a session in each partition, which may take longer than this worker's timeout.
+            eventually(lambda: table.write_async(rows(0, 200)).exception() is None, "a write into all partitions")
         table.write_async(rows(0, 200))
         begun = time.monotonic()
     assert time.monotonic() - begun < 20

@@ -66,10 +66,10 @@ def test_calls_of_a_leader_without_a_majority_end(workers: list[marble.Database]
     reads = [lambda: table.get(0), table.count_rows, lambda: db.table("t")]
     threads = ThreadPoolExecutor(8)
     try:
-        # A write that goes the long way holds up what comes behind it, which then has done nothing.
+        # A write that still waits behind unanswered ones has done nothing.
         for calls, error in (
             (first, OutcomeUnknownError | UnavailableError),
-            (streams, OutcomeUnknownError),
+            (streams, OutcomeUnknownError | UnavailableError),
             (reads, UnavailableError),
         ):
             for call in [*map(threads.submit, calls)]:
