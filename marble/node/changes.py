@@ -269,6 +269,8 @@ class ChangeCursor:
 
     def _start_over(self) -> None:
         """Begin with the state of the tables. Raises UsageError if that is not wanted."""
+        if self._machine.is_blank:  # Its tables would look dropped.
+            raise FeedEnded("this replica has left its partition")
         if not self._snapshot:
             raise UsageError(
                 f"changes after entry {self.index} are not kept any more, only those after entry {self._floor}: begin there, or with "

@@ -23,7 +23,7 @@ import pyarrow as pa
 
 from marble.errors import CorruptionError
 from marble.lsm.machine import TableMachine
-from marble.model.changes import DELETE, DELETE_RANGE, END, KEY, OPERATION, WRITE, ChangesRequest, ChangeStep
+from marble.model.changes import DELETE, DELETE_RANGE, END, KEY, OPERATION, WRITE, ChangesRequest, ChangeStep, FeedEnded
 from marble.model.followed_ranges import FollowedRanges
 from marble.model.key_ranges import KeyRanges
 from marble.model.partitioning import group_of
@@ -180,7 +180,7 @@ class RangeReader:
         try:
             with here.files.undisturbed():
                 return next(stream, None)  # None: the table has been dropped.
-        except CorruptionError:
+        except CorruptionError, FeedEnded:
             del self._streams[number]
             return None
 

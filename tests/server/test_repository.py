@@ -226,7 +226,7 @@ def test_a_damaged_file_that_backups_share_is_brought_anew_when_its_turn_comes(
         file.write(b"damage")
     assert main(["verify", str(place)]) == 1
     backup(source, f"file://{place}")
-    assert f"{largest} is damaged" in caplog.text
+    assert f"{largest} is corrupt" in caplog.text
     assert main(["verify", str(place)]) == 0
 
 
