@@ -187,6 +187,7 @@ def test_damage_in_a_repository_is_found_and_spoils_no_other_backup(
     for value in "abc":
         with marble.open(source, snapshot_distance=1) as db:
             db.create_table("t", SCHEMA, ["k"], exist_ok=True).write(rows(value * 300, ROWS))
+            db._router.host.catalog.node.snapshot().result(60)  # An interrupted one leaves files that nothing needs.
         backup(source, f"file://{place}")
     assert main(["verify", f"file://{place}"]) == main(["verify", str(place)]) == 0
     first, _, last = sorted((place / BACKUPS).iterdir())
@@ -216,10 +217,12 @@ def test_a_damaged_file_that_backups_share_is_brought_anew_when_its_turn_comes(
     for value in "ab":
         with marble.open(source, snapshot_distance=snapshot_distance) as db:
             db.create_table(value, SCHEMA, ["k"]).write(rows(value * 300, ROWS))
+            if snapshot_distance == 1:
+                db._router.host.catalog.node.snapshot().result(60)
         backup(source, f"file://{place}")
     monkeypatch.setattr(repository, "SCRUB_S", 0.001)
     backup(source, f"file://{place}")
-    assert "damaged" not in caplog.text
+    assert "corrupt" not in caplog.text
     largest = max(Repository(place).backups()[-1].stored, key=stored(place).get)
     with (place / FILES / largest).open("r+b") as file:
         file.seek(100_000)
