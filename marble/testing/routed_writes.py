@@ -224,9 +224,8 @@ class RoutedWriter:
         if loop.chance(0.15):
             self._group = loop.random.choice([*self._queues])
         queue, table = self._queues[self._group], self._workload.tables.get(self._group)
-        if queue.session and loop.chance(SESSION_ENDS):
-            ending = Proposal(EntryKind.CLOSE_SESSION, 0, None, queue.session)
-            self._some_node(self._group).propose(self._group, ending, promise())
+        if queue.session and loop.chance(SESSION_ENDS) and (node := self._some_node(self._group)).alive:
+            node.propose(self._group, Proposal(EntryKind.CLOSE_SESSION, 0, None, queue.session), promise())
         for _ in range(min(loop.between(1, 4), UNANSWERED_MAX - self._sequencer.count) if table else 0):
             row = pa.record_batch([[self._first_key + loop.between(0, KEYS - 1)], [len(self._writes)]], SCHEMA)
             request = Request(queue, EntryKind.WRITE, table or 0, row, None, self._plain, self._group)
