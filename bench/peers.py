@@ -151,6 +151,7 @@ class Marble:
 
     def close(self) -> None:
         self.database.close()
+        self.node.stop()
 
 
 class Rocks(Remote):
