@@ -52,8 +52,8 @@ def pairs(db: Database) -> Table:
 
 
 def test_who_writes_beside_a_transaction_is_warned(db: Database, table: Table) -> None:
-    other = marble.open(":memory:").create_table("other", SCHEMA, ["id"])
-    with db.transaction() as t:
+    with marble.open(":memory:") as elsewhere, db.transaction() as t:
+        other = elsewhere.create_table("other", SCHEMA, ["id"])
         t.write(table, {"id": 1, "name": "a", "score": 1})
         other.write({"id": 1, "name": "a", "score": 1})
         for use, call in (

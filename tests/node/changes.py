@@ -104,8 +104,8 @@ def repeat(db: Database, table: Table, batch: pa.RecordBatch) -> None:
 class Mirror:
     """Does again what changes say, beginning with empty tables in memory."""
 
-    def __init__(self, tables: Iterable[Table]) -> None:
-        self.db = marble.open(":memory:")
+    def __init__(self, tables: Iterable[Table], closing: contextlib.ExitStack) -> None:
+        self.db = closing.enter_context(marble.open(":memory:"))
         for table in tables:
             # Its rows come with the times that they have.
             options = TableOptions(merge=table.info.options.merge)

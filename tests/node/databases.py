@@ -11,4 +11,12 @@ from marble.router.router import Router
 
 
 def database_on(node: Node, machine: TableMachine) -> Database:
-    return Database(Router(NodeHost(LocalReplica(node, machine)), None))
+    """Its thread ends when the node is stopped."""
+    host, stop = NodeHost(LocalReplica(node, machine)), node.stop
+
+    def stop_both(*timeout_s: float) -> None:
+        stop(*timeout_s)
+        host.close()
+
+    node.stop = stop_both
+    return Database(Router(host, None))

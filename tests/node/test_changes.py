@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -23,6 +25,12 @@ from marble.types import EntryKind
 DEADLINE_S = 30.0
 
 
+@pytest.fixture
+def closing() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
 def text(first: int, count: int = 1, value: str = "x") -> pa.RecordBatch:
     return pa.record_batch({"id": range(first, first + count), "text": [value] * count}, schema=PLAIN)
 
@@ -35,11 +43,11 @@ def operations(table: Table, since: int = 0) -> list[tuple[object, ...]]:
 
 @pytest.mark.slow(sample=1)
 @pytest.mark.parametrize("seed", range(4))
-def test_changes_done_again_make_the_tables_whatever_happened(tmp_path: Path, seed: int) -> None:
+def test_changes_done_again_make_the_tables_whatever_happened(tmp_path: Path, closing: ExitStack, seed: int) -> None:
     random = Random(seed)
     whole: list[int | None] = []
     with marble.open(tmp_path) as db:
-        mirror = Mirror(create(db).values())
+        mirror = Mirror(create(db).values(), closing)
         names = list(create(db))
     reached = 0
     for life in range(3):
@@ -56,7 +64,7 @@ def test_changes_done_again_make_the_tables_whatever_happened(tmp_path: Path, se
             reached = changes.index or 0
             for name, table in tables.items():
                 assert mirror.rows(name) == table.scan().to_table().to_pylist(), name
-            anew = Mirror(tables.values())
+            anew = Mirror(tables.values(), closing)
             for name, table in tables.items():
                 for batch in table.changes(0, timeout_s=0):
                     anew.do(name, batch)
@@ -114,7 +122,9 @@ def test_it_goes_on_live_and_ends_when_it_is_told_to(tmp_path: Path) -> None:
         table.changes()
 
 
-def test_what_is_too_old_is_refused_with_where_to_begin_or_comes_as_the_table(tmp_path: Path) -> None:
+def test_what_is_too_old_is_refused_with_where_to_begin_or_comes_as_the_table(
+    tmp_path: Path, closing: ExitStack
+) -> None:
     with marble.open(tmp_path, snapshot_distance=10, changes_bytes_max=0) as db:
         table = db.create_table("t", PLAIN, key=["id"])
         follower = table.changes(1)
@@ -129,7 +139,7 @@ def test_what_is_too_old_is_refused_with_where_to_begin_or_comes_as_the_table(tm
         assert [change[0] for change in operations(table, floor)] == ["delete"]
         for since in (None, 1):
             with table.changes(since, snapshot=True, timeout_s=0) as changes:
-                mirror = Mirror([table])
+                mirror = Mirror([table], closing)
                 mirror.do("t", text_to_be_gone(table))
                 assert changes.index is None
                 for batch in changes:

@@ -262,9 +262,10 @@ def test_calls_after_close_say_so(tmp_path: Path) -> None:
 
 
 def test_no_thread_is_left_behind(tmp_path: Path) -> None:
+    before = {*threading.enumerate()}  # Earlier tests may have dropped databases that are not collected yet.
     with marble.open(tmp_path) as db:
         db.create_table("t", SCHEMA, key=["id"]).write(rows(0, 1))
-        assert {thread.name for thread in threading.enumerate() if thread.name.startswith("marble-")} == {
+        assert {thread.name for thread in {*threading.enumerate()} - before if thread.name.startswith("marble-")} == {
             "marble-engine-1",
             "marble-log-1",
             "marble-replica-1-sync",
@@ -273,7 +274,7 @@ def test_no_thread_is_left_behind(tmp_path: Path) -> None:
             "marble-compact-1",
             "marble-replies",
         }
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("marble-")]
+    assert not [thread for thread in {*threading.enumerate()} - before if thread.name.startswith("marble-")]
 
 
 @pytest.mark.parametrize(

@@ -394,12 +394,13 @@ def test_health_is_of_a_server_that_runs(tmp_path: Path) -> None:
 
 
 def test_threads_of_the_watch_end_with_the_node(tmp_path: Path) -> None:
+    before = {*threading.enumerate()}
     with marble.open(tmp_path, http="127.0.0.1:0") as database:
         names = {thread.name for thread in threading.enumerate()}
         assert {"marble-observer-1", "marble-http-1"} <= names
         page = database.status()["page"]
         assert str(page).startswith("http://127.0.0.1:")
-    assert not [thread.name for thread in threading.enumerate() if thread.name.startswith("marble-")]
+    assert not [thread.name for thread in {*threading.enumerate()} - before if thread.name.startswith("marble-")]
 
 
 def test_a_full_log_is_told_and_its_node_stays_ready_for_reads(make_cluster: Callable[..., Cluster]) -> None:
