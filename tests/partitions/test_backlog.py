@@ -49,7 +49,8 @@ def test_what_somebody_waits_for_is_applied_first(
             eventually(lambda: applier.outstanding >= PARTITIONS, "a backlog")
             if wanted == "the catalog":
                 group = 0
-                plain.write_async(large.slice(0, 50_000))
+                # This thread's write would wait for its earlier one.
+                threading.Thread(target=plain.write_async, args=(large.slice(0, 50_000),)).start()
                 eventually(lambda: applier.outstanding > PARTITIONS, "its job")
             else:
                 group = next(reversed(applier._others)).group
