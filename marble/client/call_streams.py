@@ -25,7 +25,7 @@ from marble.runtime.pool import Pool
 from marble.runtime.threads import Thread, alarm, are_greenlets
 from marble.transport.security.files import Credentials
 from marble.transport.wire.calls import call_options
-from marble.transport.wire.errors import STREAM_ERRORS, from_flight_error, is_too_long
+from marble.transport.wire.errors import STREAM_ERRORS, TOO_LONG_ON_THE_WAY, from_flight_error, is_too_long
 from marble.transport.wire.tables import CALLS, CALLS_SCHEMA
 
 OPEN_TIMEOUT_S: Final = 5.0
@@ -40,6 +40,9 @@ END_S: Final = 5.0
 
 CONNECTING_THREADS: Final = 8
 """For subscriptions that have lost their node. Hundreds of partitions may, and would keep each other too busy to hear any node."""
+
+CUTS_MAX: Final = 4
+"""An entry at which so many streams in a row were cut off is too long for a proxy. Fewer may be a node's failure."""
 
 SILENT_S: Final = 1.0
 """Who owes answers to calls for so long, and gives none, is asked in another way, which finds out whether he is there."""
@@ -197,6 +200,7 @@ class _Failures:
     def __init__(self, credentials: Callable[[], Credentials]) -> None:
         self.began_with: object = None
         self._credentials = credentials
+        self._cuts = 0
         self._cut: Entry | None = None
         """The first unanswered entry when a proxy cut off the last stream."""
 
@@ -212,8 +216,9 @@ class _Failures:
         why = "the stream ended, or had no answer for too long" if broken is None else from_flight_error(broken)
         errors: list[MarbleError] = [OutcomeUnknownError(str(why))] * len(entries)
         cut, self._cut = self._cut, entries[0] if entries and broken is not None and is_too_long(broken) else None
-        if cut is not None and cut is self._cut:  # A new stream was too short for it, too.
-            errors[0], self._cut = ForbiddenError(str(why)), None
+        self._cuts = self._cuts + 1 if cut is not None and cut is self._cut else 1
+        if self._cuts == CUTS_MAX:
+            errors[0], self._cut = ForbiddenError(TOO_LONG_ON_THE_WAY), None
         return errors
 
 

@@ -105,7 +105,9 @@ _CAUSES: Final = tuple(
 """What gRPC says of common causes, by a part of it, and what a user can do with."""
 
 _REFUSED_ON_THE_WAY: Final = re.compile("http2 header with status: 4(?!08|25|29)")
-_TOO_LONG: Final = re.compile("http2 header with status: 413|Data frame with END_STREAM flag received")
+_TOO_LONG: Final = re.compile(
+    "http2 header with status: 413|Data frame with END_STREAM flag received|Received RST_STREAM"
+)
 """While a write is under way, gRPC does not tell which status a proxy has answered with."""
 
 _FLIGHT_CLASSES: Final[dict[type[MarbleError], type[fl.FlightError]]] = {
