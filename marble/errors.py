@@ -43,6 +43,7 @@ class Reason(enum.StrEnum):
     CANNOT_LEAD = enum.auto()
     ENTRY_TOO_LARGE = enum.auto()
     MESSAGE_TOO_LARGE = enum.auto()
+    CONFLICT = enum.auto()
 
 
 class MarbleError(Exception):
@@ -130,7 +131,7 @@ class ConditionError(MarbleError):
     ----------
     condition
         Position of the first failed condition, from 0, counting each ``require`` and each write with ``if_absent``.
-        With several partitions, the first in one of them. None if ``add`` found no row.
+        With several partitions, the first in one of them. None after a conflict, or if ``add`` found no row.
     row
         The row at the transaction's log index, as `Table.get` returns it, or None if it does not exist.
         Values after the first 500 characters are omitted, as are values that Python cannot represent.
@@ -142,6 +143,11 @@ class ConditionError(MarbleError):
         super().__init__(message)
         self.condition = condition
         self.row = row
+
+    @property
+    def is_conflict(self) -> bool:
+        """Whether another writer changed what the transaction had read, so that running it again can succeed."""
+        return self.reason is Reason.CONFLICT
 
 
 class SessionExpiredError(OutcomeUnknownError):

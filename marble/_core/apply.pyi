@@ -117,8 +117,11 @@ class PreparedTransaction:
     @property
     def index(self) -> int:
         """Of the entry that prepared it, or of the snapshot that it was restored from."""
-    def describe(self) -> tuple[int, int, pa.Buffer, list[_PartKeys]]:
-        """Its coordinator, when it was prepared, the payload of that entry, and what each part locks, by original table id."""
+    def describe(self) -> tuple[int, int, pa.Buffer, list[_PartKeys], bool]:
+        """Its coordinator, when it was prepared, the payload of that entry, and what each part locks, by original table id.
+
+        The last item says whether it is staged and not yet sealed. Of a staged one, the time is that of its latest step.
+        """
 
 @final
 class TwoPhaseState:
@@ -192,6 +195,8 @@ class _Host(Protocol):
     def drop_files(self, names: Mapping[int, Collection[str]], /) -> bool: ...
     def explain(self, refusal: Refusal, part: Iterable[Any], position: int | None, /) -> MarbleError: ...
     def collect_notes(self) -> None: ...
+    def begin_staging(self, transaction: int, index: int, origins: Collection[int], /) -> None: ...
+    def end_staging(self, transaction: int, index: int, committed: bool, /) -> None: ...
 
 _KeptRows = list[tuple[int, pa.Buffer, pa.RecordBatch]]
 """The original id of a table, the log index of each row, and the rows."""
@@ -203,6 +208,8 @@ class TableApplier(Applier):
     feature_level: int
     dated_from: int
     """From this log index on, every replica knows which entry wrote each row."""
+    joint_index: int
+    """No entry after this one has committed a part of a distributed transaction. Any thread may read it."""
     needs_python: bool
     """Whether `apply_without_gil` leaves all entries to `run`."""
     failed: bool
@@ -232,13 +239,15 @@ class TableApplier(Applier):
         `execute_other` gets kind, index, session, table and payload of each entry that is no data entry.
         Raises CorruptionError if a file is corrupt; the entry that needed it has had no effect then.
         """
-    def restore_prepared(self, payload: pa.Buffer, index: int, time_us: int, host: _Host) -> None:
+    def restore_prepared(self, payload: pa.Buffer, index: int, time_us: int, is_open: bool, host: _Host) -> None:
         """Lock the keys of a transaction that a JOINT with this payload prepared at `time_us`, at or before `index`."""
     def execute_operations(self, payload: pa.Buffer, index: int, host: _Host) -> None:
         """Execute the operations of a JOINT, ignoring its step, its conditions and all locks. Raises its refusal."""
     def purge(self, table: int, lower: bytes, index: int, host: _Host) -> None:
         """Delete the keys from `lower` on, which have moved to another partition."""
     def publish(self, index: int) -> None: ...
+    def set_staged_commits(self, commits: Iterable[tuple[int, int, int]]) -> None:
+        """See `marble.lsm.staging.StagedCommit`."""
     def reach(self, level: int, index: int) -> None:
         """Raise the feature level, because of the entry at `index`."""
     def reset(self, sessions: SessionTable, time_us: int) -> None:

@@ -30,6 +30,7 @@ import pyarrow.flight as fl
 
 from marble._core.router import Resend, flush_answered
 from marble.errors import OutcomeUnknownError
+from marble.model.joint_changes import state_index
 from marble.runtime.lazy_future import LazyFuture
 from marble.transport.wire.acks import decode_ack
 

@@ -10,6 +10,7 @@ from cpython.pystate cimport PyThreadState
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint32_t, uint64_t, uint8_t
 from libcpp cimport bool as cbool
 from libcpp.algorithm cimport find
+from libcpp.atomic cimport atomic
 from libcpp.deque cimport deque
 from libcpp.map cimport map
 from libcpp.memory cimport make_shared, shared_ptr, unique_ptr

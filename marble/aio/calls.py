@@ -25,6 +25,7 @@ from marble._core.router import Pending, Procedure, Sequencer
 from marble.aio.answers import Answers, closed
 from marble.aio.crews import Crews
 from marble.aio.patience import Patience, call_before
+from marble.database.blocks import refuse_in_block
 from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.model.schema import TableInfo
 from marble.router.router import Router
@@ -229,6 +230,13 @@ class Calls:
         index: int = change.result()
         return index
 
+    def start(self, change: Pending) -> None:
+        """As `send`, without waiting for it."""
+        self.check_open()
+        assert self._router is not None
+        self._router.check_accepting()
+        self._sequencer.submit(change, False)
+
     def _limited(self, make: Callable[[], Pending | None]) -> Pending | None:
         change = make()
         if change is None or change.key is not None:
@@ -374,6 +382,7 @@ def changed_elsewhere[S, **P, T](
     async def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
         plain: S = self._plain
         calls: Calls = self._calls
+        refuse_in_block(self._plain._router, method.__qualname__)
         return await calls.change(method, plain, *args, **kwargs)
 
     return call

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
 from types import TracebackType
 from typing import Any
@@ -16,10 +18,12 @@ from marble.aio.changes import TablesChanges
 from marble.aio.forgotten import awaited
 from marble.aio.lease import Lease
 from marble.aio.table import Table
-from marble.aio.transaction import Transaction
+from marble.aio.transaction import Transaction, committed, run_sql
+from marble.database.attempts import Conflicts, raising_conflicts, validation_after
+from marble.database.blocks import refuse_in_block, workspace_of
+from marble.database.workspace import Workspace
+from marble.errors import ConditionError
 from marble.model.partitioning import Ranges
-from marble.sql.calls import Stop
-from marble.sql.statements import is_query
 
 
 class Database:
@@ -58,6 +62,7 @@ class Database:
         together_with: Table | str | None = None,
     ) -> Table:
         """Create a table on all replicas; see `marble.database.Database.create_table`."""
+        refuse_in_block(self._plain._router, "Database.create_table")
         return self._table(
             await self._calls.change(
                 self._plain.create_table,
@@ -96,16 +101,50 @@ class Database:
     status = elsewhere(database.Database.status)
     checkpoint = elsewhere(database.Database.checkpoint)
 
-    async def sql(self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None) -> pa.Table:
+    async def sql(
+        self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None, *, validate: bool = True
+    ) -> pa.Table:
         """Run one SQL statement over the tables; see `marble.database.Database.sql`. Cancelled while it only reads, it ends at once."""
-        stop, statement = Stop(), self._calls.queued(self._plain.sql, query, parameters)
-        if self._calls.has_cancelled and not (isinstance(query, str) and await self._calls.run(is_query, query)):
-            await self._calls.after_cancelled()
-        return await self._calls.about("sql").run_long(stop.stop, stop.run, statement)
+        return await run_sql(self._plain, self._calls, workspace_of(self._plain._router), query, parameters, validate)
 
-    def transaction(self) -> Transaction:
-        """Several changes that take effect at one index, all or none: ``async with db.transaction() as t: t.write("state", rows)``."""
-        return Transaction(self._plain._router, self._calls, self._plain._table_of)
+    def transaction(self, *, wait: bool = True) -> Transaction:
+        """A serializable transaction, for ``async with``. See `marble.database.Database.transaction`."""
+        return Transaction(self._plain, self._calls, wait=wait)
+
+    async def transact[T](
+        self, function: Callable[[Transaction], Awaitable[T]], *, timeout_s: float | None = None
+    ) -> T:
+        """Await `function` in a transaction, again after each conflict; see `marble.database.Database.transact`."""
+        router = self._plain._router
+        if self._plain._pipelines.last() is not None:
+            async with self.transaction():  # Its conflict is none of `function`, and must not be retried.
+                pass
+        conflicts = Conflicts(router.change_s if timeout_s is None else timeout_s)
+        while True:
+            with contextlib.closing(Workspace(router)) as work:
+                try:
+                    return await self._attempt(function, work)
+                except ConditionError as error:
+                    if not error.is_conflict:
+                        raise
+                    conflict = error
+            await asyncio.sleep(conflicts.pause_s(conflict))
+
+    async def _attempt[T](self, function: Callable[[Transaction], Awaitable[T]], work: Workspace) -> T:
+        transaction = self.transaction()
+        await transaction._begin(work)
+        try:
+            try:
+                result = await function(transaction)
+            finally:
+                transaction._collected._leave()
+            await committed(self._calls, work)
+        except Exception as error:
+            if (validation := validation_after(work, error)) is not None:
+                with raising_conflicts():
+                    await committed(self._calls, validation)
+            raise
+        return result
 
     def lease(
         self,

@@ -24,7 +24,6 @@ from marble.database import Consistency
 from marble.database.arguments import is_one_key, key_values, rows_for, sole_batch, without_uuids
 from marble.database.dataset import TableDataset
 from marble.database.entries import fits, size_of
-from marble.database.table import warn_beside
 from marble.database.window import told
 from marble.errors import ConditionError, MarbleError, UsageError
 from marble.model.batches import Batches
@@ -97,8 +96,27 @@ class Table:
 
         Thousands of tasks can write at once: single batches that are under way together need no thread, and share syncs.
         """
-        warn_beside(self._router, "write")
+        if (bound := self._in_block()) is not None:
+            return await self._collect(bound.write, awaited(data), if_absent=if_absent)
         return self._plain._marked(await self._write(data, if_absent))
+
+    def _in_block(self) -> database.Table | None:
+        """The table as the task's transaction has it, if there is one."""
+        work = self._plain._workspace()
+        return None if work is None else self._plain._within(work)
+
+    async def _collect(self, change: Callable[..., int], data: object, **options: bool) -> int:
+        """Add a change to a transaction. Much data is converted on a thread, which a cancelled task still waits for."""
+        if isinstance(data, dict | tuple | int | str | bytes) or _are_few(data):
+            return change(data, **options)
+        converting = self._calls.about("conversions").submit(change, data, **options)
+        try:
+            return await self._calls.wait(converting)
+        except asyncio.CancelledError:
+            if not converting.cancel():  # Otherwise it could be added after the block has committed.
+                with contextlib.suppress(Exception):
+                    await self._calls.wait(converting)
+            raise
 
     async def _write(self, data: object, if_absent: bool) -> int:
         data = awaited(data)
@@ -123,7 +141,8 @@ class Table:
 
     async def delete(self, keys: object) -> int:
         """Delete the rows with these keys; see `marble.database.Table.delete`."""
-        warn_beside(self._router, "delete")
+        if (bound := self._in_block()) is not None:
+            return await self._collect(bound.delete, keys)
         if _are_few(keys) or is_one_key(self.info, keys):
             keys = batch = copied(self._plain._keys(keys))
             if batch.num_rows and fits(batch, self._router.entry_bytes_max):
@@ -146,7 +165,8 @@ class Table:
 
     async def delete_range(self, *, prefix: object = None, between: object = None) -> int:
         """Delete all rows whose keys lie in a range; see `marble.database.Table.delete_range`."""
-        warn_beside(self._router, "delete_range")
+        if (bound := self._in_block()) is not None:
+            return bound.delete_range(prefix=prefix, between=between)
         deletion = self._plain._deletion(prefix, between)
         return await self._calls.send(lambda: self._router.change([deletion]), 0)
 
@@ -158,6 +178,7 @@ class Table:
         consistency: Consistency = "linearizable",
         at_index: int | None = None,
         with_index: Literal[False] = False,
+        validate: bool = True,
     ) -> dict[str, Any] | None: ...
     @overload
     async def get(
@@ -167,6 +188,7 @@ class Table:
         consistency: Consistency = "linearizable",
         at_index: int | None = None,
         with_index: Literal[True],
+        validate: bool = True,
     ) -> tuple[dict[str, Any] | None, int]: ...
     async def get(
         self,
@@ -175,11 +197,13 @@ class Table:
         consistency: Consistency = "linearizable",
         at_index: int | None = None,
         with_index: bool = False,
+        validate: bool = True,
     ) -> Any:
         """The row with this key, or None; see `marble.database.Table.get`. It answers at once where nothing has to be waited for."""
-        read: Callable[..., Any] = self._plain.get
+        bound = self._in_block()
+        read: Callable[..., Any] = self._plain.get if bound is None else functools.partial(bound.get, validate=validate)
         route, begun = self._plain._route, time.monotonic()
-        is_known = self._is_known(consistency)
+        is_known = self._is_known(consistency) and bound is None
         if is_known and route.is_prompt(consistency):
             return read(key, consistency=consistency, at_index=at_index, with_index=with_index)
         if is_known and at_index is None and with_index:
@@ -205,15 +229,22 @@ class Table:
         return None if values is None else without_uuids(self.info, values)
 
     async def get_many(
-        self, keys: object, *, consistency: Consistency = "linearizable", at_index: int | None = None
+        self,
+        keys: object,
+        *,
+        consistency: Consistency = "linearizable",
+        at_index: int | None = None,
+        validate: bool = True,
     ) -> pa.RecordBatch:
-        """The rows with these keys, all of one state of the table; see `marble.database.Table.get_many`."""
-        begun = time.monotonic()
-        if self._is_known(consistency) and at_index is None and _are_few(keys):
+        """The rows with these keys, all of one snapshot; see `marble.database.Table.get_many`."""
+        begun, bound = time.monotonic(), self._in_block()
+        if self._is_known(consistency) and bound is None and at_index is None and _are_few(keys):
             keys = wanted = self._plain._many_keys(keys)
             if found := await self._answer(self._plain._route.ask_rows(wanted, consistency)):
                 return annotate(found[0], self.info.options.metadata)
-        again = functools.partial(self._plain.get_many, keys, consistency=consistency, at_index=at_index)
+        again = functools.partial(
+            (bound or self._plain).get_many, keys, consistency=consistency, at_index=at_index, validate=validate
+        )
         return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
 
     def _is_known(self, consistency: Consistency) -> bool:
@@ -224,10 +255,15 @@ class Table:
     async def _answer(self, asked: Future[Any] | None) -> tuple[pa.RecordBatch, int] | Literal[False]:
         return False if asked is None else await self._calls.here.rows(asked)
 
-    async def count_rows(self, *, consistency: Consistency = "linearizable") -> int:
+    async def count_rows(self, *, consistency: Consistency = "linearizable", validate: bool = True) -> int:
         """How many rows the table has."""
-        known = await self._calls.run_long(lambda: True, self._calls.queued(self._plain._known_count, consistency))
-        return await self.scan([self.key[0]], consistency=consistency).count_rows() if known is None else known
+        count = self._calls.queued((self._in_block() or self._plain)._known_count, consistency)
+        known = await self._calls.run_long(lambda: True, count)
+        return (
+            await self.scan([self.key[0]], consistency=consistency, validate=validate).count_rows()
+            if known is None
+            else known
+        )
 
     def scan(
         self,
@@ -241,6 +277,7 @@ class Table:
         at_index: int | None = None,
         at: Literal["now"] | None = None,
         consistency: Consistency = "linearizable",
+        validate: bool = True,
     ) -> Scan:
         """Rows in key order, for ``async for``; see `marble.database.Table.scan`."""
         scan = self._plain.scan(
@@ -253,6 +290,7 @@ class Table:
             at_index=at_index,
             at=at,
             consistency=consistency,
+            validate=validate,
         )
         return Scan(scan, self._calls)
 
@@ -282,9 +320,12 @@ class Table:
         at_index: int | None = None,
         consistency: Consistency = "linearizable",
         dictionary_columns: Sequence[str] = (),
+        validate: bool = True,
     ) -> TableDataset:
         """The table for DuckDB, Polars and others; see `marble.database.Table.dataset`. What they read blocks: let them run on a thread."""
-        return self._plain.dataset(at_index=at_index, consistency=consistency, dictionary_columns=dictionary_columns)
+        return self._plain.dataset(
+            at_index=at_index, consistency=consistency, dictionary_columns=dictionary_columns, validate=validate
+        )
 
 
 class Scan(AsyncOnly):
@@ -330,7 +371,7 @@ class _Reading(database.Scan):
     """One use of `scan`, which can be ended between two batches."""
 
     def __init__(self, scan: database.Scan) -> None:
-        super().__init__(scan._route, scan.schema, scan._request, scan._may_break)
+        super().__init__(scan._route, scan.schema, scan._request, scan._may_break, reader=scan._reader_now())
         self._scan = scan
         self._stopped = False
 
@@ -355,7 +396,7 @@ class Rows:
     """The batches of a scan. Between two of them it holds no thread, and a step that was cancelled is had by the next call."""
 
     def __init__(self, scan: database.Scan, calls: Calls) -> None:
-        self._batches = iter(scan)
+        self._batches = iter(_Reading(scan))
         self._calls = calls
         self._step: Future[pa.RecordBatch | None] | None = None
         self._taken = False

@@ -1,51 +1,93 @@
-"""Several changes that take effect together, on a loop."""
+"""Transactions on a loop."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from types import TracebackType
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from marble import database
 from marble.aio.calls import Calls, subject_of
 from marble.aio.forgotten import AsyncOnly, awaited
 from marble.aio.lease import Lease
-from marble.aio.table import Table
-from marble.database.entries import size_of
+from marble.aio.table import Scan, Table
+from marble.database.workspace import Workspace
 from marble.errors import ConditionError, UsageError
-from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, nearest
-from marble.router.router import Router
+from marble.sql.calls import Stop
+from marble.sql.statements import is_query
 
 
-class _Collected(database.Transaction):
-    """What a block has collected, to be sent without waiting for it."""
+async def committed(calls: Calls, work: Workspace) -> int | None:
+    """As `Workspace.run`."""
+    await after_previous(calls, work)
+    calls = calls.about(subject_of(work.tables))
+    try:
+        index = await calls.send(work.finish, work.nbytes)
+    except ConditionError as failed:
+        raise work.explained(failed) from None
+    return None if work.commit is None else index
 
-    def take(self) -> tuple[Sequence[TableChange], Sequence[TableCondition]]:
-        changes, self._operations = self._operations or [], None
-        return changes, self._conditions
+
+async def after_previous(calls: Calls, work: Workspace) -> None:
+    """Wait until `work` need not wait for the transaction before it."""
+    if work.previous is not None and work.previous.commit is not None:
+        await calls.here.done(work.previous.commit, lambda _: None)
 
 
 class Transaction(AsyncOnly):
-    """As `marble.database.Transaction`, entered with ``async with``. Its methods only collect, and are not awaited.
+    """As `marble.database.Transaction`, entered with ``async with``. Its reads are awaited; its changes only collect, and are not.
 
-    Attributes
-    ----------
-    index
-        The index at which all is committed, durable on a majority, and visible; None before, and if there was nothing to do.
+    Calls on tables belong to it if the task of the block makes them. Other tasks, such as those of `asyncio.gather`, use its methods.
     """
 
-    def __init__(
-        self, router: Router, calls: Calls, table_of: Callable[[TableInfo], database.Table] | None = None
-    ) -> None:
-        self._router = router
+    def __init__(self, plain: database.Database, calls: Calls, *, wait: bool = True) -> None:
+        self._plain = plain
         self._calls = calls
+        self._waits = wait
         self._tables: Sequence[TableInfo] = ()
-        self._table_of = table_of or partial(database.Table, router)
-        self._collected = _Collected(router, self._find)
-        self.index: int | None = None
+        self._collected = database.Transaction(plain._router, self._find, plain._sql, plain._pipelines, wait=wait)
+
+    @property
+    def index(self) -> int | None:
+        """The index at which all is committed, durable on a majority, and visible; None before, and if there was nothing to do."""
+        return self._collected.index
+
+    async def get(self, table: Table | str, key: object, *, validate: bool = True) -> dict[str, Any] | None:
+        """The row with this key, or None, as `Table.get` gives it inside the block."""
+        return await self._table(table).get(key, validate=validate)
+
+    async def get_many(self, table: Table | str, keys: object, *, validate: bool = True) -> pa.RecordBatch:
+        """The rows with these keys, as `Table.get_many` gives them inside the block."""
+        return await self._table(table).get_many(keys, validate=validate)
+
+    def scan(
+        self,
+        table: Table | str,
+        columns: Sequence[str] | None = None,
+        filter: pc.Expression | None = None,  # noqa: A002
+        *,
+        prefix: object = None,
+        between: object = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        validate: bool = True,
+    ) -> Scan:
+        """Rows in key order, as `Table.scan` gives them. Read them before the block ends."""
+        return self._table(table).scan(
+            columns, filter, prefix=prefix, between=between, reverse=reverse, limit=limit, validate=validate
+        )
+
+    async def sql(
+        self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None, *, validate: bool = True
+    ) -> pa.Table:
+        """Run one statement, as `Database.sql` does inside the block."""
+        return await run_sql(self._plain, self._calls, self._collected._open, query, parameters, validate)
 
     def require(
         self,
@@ -71,7 +113,7 @@ class Transaction(AsyncOnly):
         )
 
     def write(self, table: Table | str, data: object, *, if_absent: bool = False) -> None:
-        """Upsert rows, as `Table.write` does; several batches are joined into one."""
+        """Upsert rows, as `Table.write` does."""
         self._collected.write(_plain(table), awaited(data), if_absent=if_absent)
 
     def add(self, table: Table | str, key: object, numbers: Mapping[str, object]) -> None:
@@ -86,31 +128,66 @@ class Transaction(AsyncOnly):
         """Delete a range of keys, as `Table.delete_range` does."""
         self._collected.delete_range(_plain(table), prefix=prefix, between=between)
 
+    async def result(self) -> int | None:
+        """Wait for the commit of a block with ``wait=False``; see `marble.database.Transaction.result`."""
+        work = self._collected._work
+        if work is not None and work.commit is not None:
+            await self._calls.here.done(work.commit, lambda _: None)
+        return self._collected.result()
+
+    def _table(self, table: Table | str) -> Table:
+        return Table(self._collected._table(_plain(table))._within(self._collected._open), self._calls)
+
     def _find(self, name: str) -> database.Table:
         place = bisect_left(self._tables, name, key=attrgetter("name"))
         if place < len(self._tables) and self._tables[place].name == name:
-            return self._table_of(self._tables[place])
+            return self._plain._table_of(self._tables[place])
         raise UsageError(f"there is no table {name!r}{nearest(str(name), [info.name for info in self._tables])}")
 
-    async def __aenter__(self) -> Transaction:
+    async def _begin(self, work: Workspace | None = None) -> None:
         """Names mean the tables that there are now: looking them up later would make the loop wait."""
-        self._tables = await self._calls.run_for_all(self._router.tables)
-        self._collected.__enter__()
+        self._tables = await self._calls.run_for_all(self._plain._router.tables)
+        self._collected._begin(work)
+
+    async def __aenter__(self) -> Transaction:
+        await self._begin()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._collected._leave()
-        changes, conditions = self._collected.take()
-        if error is None and (changes or conditions):
-            parts: list[TableChange | TableCondition] = [*changes, *conditions]
-            calls = self._calls.about(subject_of(part.table for part in parts))
-            nbytes = sum(size_of(part.batch) for part in parts if part.batch is not None)
-            try:
-                self.index = await calls.send(partial(self._collected._change, changes), nbytes)
-            except ConditionError as failed:
-                raise self._collected._explained(failed) from None
+        collected = self._collected
+        collected._leave()
+        if (work := collected._work) is None:
+            return
+        try:
+            if error is None and self._waits:
+                collected.index = await committed(self._calls, work)
+            elif error is None:
+                await after_previous(self._calls, work)
+                if (commit := work.finish(is_shared=False)) is not None:
+                    self._calls.start(commit)
+                    collected._submitted(work, commit)
+        except BaseException as failure:
+            error = failure
+            raise
+        finally:
+            collected._end(work, error)
+
+
+async def run_sql(
+    plain: database.Database,
+    calls: Calls,
+    work: Workspace | None,
+    query: str,
+    parameters: Sequence[object] | Mapping[str, object] | None,
+    validate: bool,
+) -> pa.Table:
+    """Run a statement on a thread, as a part of `work` if there is one."""
+    stop, statement = Stop(), calls.queued(plain._sql, work, query, parameters, validate)
+    if calls.has_cancelled and not (isinstance(query, str) and await calls.run(is_query, query)):
+        await calls.after_cancelled()
+    return await calls.about("sql").run_long(stop.stop, stop.run, statement)
 
 
 def _plain(table: Table | str) -> database.Table | str:

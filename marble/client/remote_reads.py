@@ -45,6 +45,7 @@ from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import Listed, named_keys, push_down
 from marble.model.alteration import names_agree
 from marble.model.batches import Batches, BrokenScanError, first_rows
+from marble.model.joint_changes import state_index
 from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
@@ -59,7 +60,9 @@ from marble.transport.wire.tables import (
     DEFINITION_KEY,
     GET,
     INDEX_KEY,
+    JOINT_KEY,
     decode_index,
+    decode_state,
     decode_tables,
 )
 from marble.transport.wire.tickets import BOUND_BYTES_MAX, RANGES_MAX, encode_ticket
@@ -99,13 +102,13 @@ class RemoteReads(GroupNodes):
     def get_row(self, table: TableInfo, names: tuple[str, ...], key: tuple[object, ...], consistency: str) -> Row:
         return self._small_reads.get_row(table, key, consistency)
 
-    def count_rows(self, table: TableInfo, consistency: str) -> int | None:
+    def count_rows(self, table: TableInfo, consistency: str) -> tuple[int | None, int]:
         path = (table.name,) if consistency == "linearizable" else (table.name, GET, consistency)
 
-        def ask(endpoint: str, left: float) -> int | None:
+        def ask(endpoint: str, left: float) -> tuple[int | None, int]:
             descriptor, options = fl.FlightDescriptor.for_path(*path), call_options(left, definition=table.origin)
-            count = int(self._client(endpoint).get_flight_info(descriptor, options).total_records)
-            return None if count < 0 else count
+            info = self._client(endpoint).get_flight_info(descriptor, options)
+            return None if info.total_records < 0 else int(info.total_records), decode_state(info.app_metadata)
 
         return self._call(ask, self._replicas(consistency))
 
@@ -126,16 +129,20 @@ class RemoteReads(GroupNodes):
     def get_many(
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
     ) -> tuple[pa.RecordBatch, int]:
-        by_flight = partial(self._exchange_keys, table, keys, consistency, at_index)
+        by_flight = partial(self._exchange_keys, table, keys, consistency, "@" if at_index is None else str(at_index))
         if at_index is not None:
             return by_flight()
         small = partial(self._small_reads.get_many, table, keys, consistency)
         return self._small_reads.or_else(small, by_flight, consistency == "local")
 
+    @in_time
+    def get_at_moment(self, table: TableInfo, keys: pa.RecordBatch, time_us: int) -> tuple[pa.RecordBatch, int]:
+        return self._exchange_keys(table, keys, "linearizable", f"@{time_us}")
+
     def _exchange_keys(
-        self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
+        self, table: TableInfo, keys: pa.RecordBatch, consistency: str, state: str
     ) -> tuple[pa.RecordBatch, int]:
-        path = (table.name, GET, consistency) if at_index is None else (table.name, GET, consistency, str(at_index))
+        path = table.name, GET, consistency, state
 
         def read(endpoint: str, left: float) -> tuple[pa.RecordBatch, int]:
             descriptor = fl.FlightDescriptor.for_path(*path)
@@ -148,9 +155,7 @@ class RemoteReads(GroupNodes):
             batch = chunk.data
             if batch is None or batch.num_rows != keys.num_rows:
                 raise ProtocolError(f"{endpoint} did not answer one row for each key")
-            if (index := decode_index(chunk.app_metadata)) is None:
-                raise ProtocolError(f"{endpoint} answered without the log index of its rows")
-            return batch, index
+            return batch, decode_state(chunk.app_metadata)
 
         return self._call(read, self._replicas(consistency), watched=True)
 
@@ -246,6 +251,7 @@ class RemoteReads(GroupNodes):
         scan, batches = self._begin_scan(table, request)
         said = scan.schema.metadata or {}
         index, definition = decode_index(said.get(INDEX_KEY)), decode_index(said.get(DEFINITION_KEY))
+        joint = decode_index(said.get(JOINT_KEY)) or 0
         if definition not in (None, table.id) and (request.lower or request.upper or request.ranges or request.entries):
             # A ticket names the table. Its bounds are bytes, which mean other rows with another key or other columns.
             present = self._find(table.name, "linearizable")
@@ -256,7 +262,9 @@ class RemoteReads(GroupNodes):
             if request.entries and (read is None or not names_agree(table, read)):
                 scan.cancel()
                 return self._streamed(table, dataclasses.replace(request, entries=None))
-        return Batches(scan.schema.remove_metadata(), batches, index, definition), scan.cancel
+        return Batches(
+            scan.schema.remove_metadata(), batches, index and state_index(index, joint), definition
+        ), scan.cancel
 
     def _begin_scan(self, table: TableInfo, request: ScanRequest) -> tuple[OpenScan, Iterator[pa.RecordBatch]]:
         """The stream of a node that has given its first rows, and all of its batches. Until then any node may take its place."""
@@ -304,9 +312,9 @@ class RemoteReads(GroupNodes):
 
     @in_time
     def hold(
-        self, tables: Sequence[TableInfo], query: contextlib.ExitStack
+        self, tables: Sequence[TableInfo], query: contextlib.ExitStack, moment: int | None = None
     ) -> Callable[[TableInfo, ScanRequest], Batches]:
-        body = encode_json({"ids": [table.id for table in tables]})
+        body = encode_json({"ids": [table.id for table in tables], "moment": moment})
 
         def ask(endpoint: str, left: float) -> tuple[str, int]:
             held = as_object(self._action(endpoint, "hold_tables", body, left))
@@ -314,7 +322,8 @@ class RemoteReads(GroupNodes):
             return endpoint, int(held["index"])
 
         holder, index = self._call(ask)
-        return lambda table, request: self.scan(table, dataclasses.replace(request, at_index=index, holder=holder))
+        state: dict[str, Any] = {"at_index": index} if moment is None else {"moment": moment}
+        return lambda table, request: self.scan(table, dataclasses.replace(request, holder=holder, **state))
 
     def _release(self, endpoint: str, token: str) -> None:
         """End a `hold`. It also ends by itself, so a silent node is not waited for, least of all for each partition."""

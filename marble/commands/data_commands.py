@@ -106,13 +106,18 @@ def _add_load(commands: Any) -> None:
         "load",
         help="load files into a table",
         description="Load CSV, other delimited text, JSON lines, Parquet or Arrow files into a table, optionally compressed with "
-        "gzip or zstd. Rows replace those with the same key, so an interrupted load can be repeated. The format is "
+        "gzip or zstd. Rows replace those with the same key. All files are loaded in one transaction. The format is "
         "detected unless options specify it.",
     )
     load.add_argument("url", metavar="URL|DIR", help=f"{PLACE}; a new directory becomes a database")
     load.add_argument("table", metavar="TABLE", help="created if missing")
     load.add_argument("files", nargs="+", metavar="FILE", help="input files; - is standard input")
     load.add_argument("--key", dest="key_columns", metavar="A,B", help="for a new table: the primary key columns")
+    load.add_argument(
+        "--in-steps",
+        action="store_true",
+        help="commit batch by batch, for more than a transaction holds; an interrupted load can be repeated",
+    )
     load.add_argument(
         "--encoding", metavar="NAME", help="encoding of text without a byte-order mark, e.g. cp1252 (default: utf-8)"
     )
@@ -238,7 +243,9 @@ def _load(options: argparse.Namespace) -> int:
     _check_meant(options.url)
     with contextlib.ExitStack() as stack:
         open_ = functools.cache(lambda: stack.enter_context(open_place(options.url, new=True)))
-        print(load(open_, options.table, options.files, key, hints, new=_is_new(options.url)))
+        print(
+            load(open_, options.table, options.files, key, hints, new=_is_new(options.url), in_steps=options.in_steps)
+        )
     return 0
 
 

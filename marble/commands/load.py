@@ -1,18 +1,19 @@
 """Files into a table, for ``marble load``.
 
-Rule 1: a load that ended halfway can be run again: rows replace those with the same key. A table whose rows add up is refused, since
-nobody could say which were added already.
-Rule 2: each value of a file is converted once before a table is made or a row written, so that a wrong one leaves nothing half done.
+A load is one transaction, unless it goes in steps. Before a table is made or a step is written, every value of every file has been
+converted once. A load can be run again, since rows replace those with the same key; so a table whose rows add up is refused.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import chain
+from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,7 @@ import pyarrow.types as pt
 from marble.commands.reading.reader import Hints, Rows, check_file, read_file, read_stream
 from marble.database import Database, Table
 from marble.database.values import as_column, is_text, pieces, storable, with_leaves
+from marble.database.workspace import TRANSACTION_BYTES_MAX, too_many_changes
 from marble.errors import UsageError
 from marble.model.schema import check_table
 
@@ -44,6 +46,7 @@ def load(
     hints: Hints,
     *,
     new: bool,
+    in_steps: bool = False,
 ) -> str:
     """Write the rows of all `files` (``-`` is standard input) to table `name`, made with `key` if it is not there, and say how many.
 
@@ -67,34 +70,24 @@ def load(
     if table is not None and table.info.lineage is not None:
         hints = dataclasses.replace(hints, defaults=table.info.lineage.defaults)
     progress = _Progress(name)
-    untyped: Sequence[str] = ()
     try:
-        for file in files:
-            wanted = None if table is None else table.schema
-            rows = read_stream(sys.stdin.buffer, hints, wanted) if file == "-" else read_file(Path(file), hints, wanted)
-            if table is None:
-                untyped = rows.untyped
-                if untyped and len(untyped) == len(rows.schema):
-                    raise UsageError(
-                        f"{file}: no value in it shows what the columns hold, and all would be text for good: begin with a file that has "
-                        f"rows, or say it, as --type {untyped[0]}=int64"
-                    )
-                wanted = _schema_for(rows.schema)
-            batches = _all_checked(partial(_fitted, rows, wanted, key or () if table is None else table.key, file))
-            if table is None:
-                check_table(name, wanted, key or ())
-                table = open_().create_table(name, wanted, key=list(key or ()))
-            if (first := next(batches, None)) is not None:
-                table.write(pieces(first.schema, progress.counted(chain([first], batches))))
-    except UsageError as error:
-        if not progress.rows:
-            raise
-        raise UsageError(
-            f"{error}\n{name}: up to {progress.rows:,} rows were loaded before that: loading them again does no harm"
-        ) from error
+        first = _read(files[0], hints, None if table is None else table.schema)
+        untyped = first.untyped if table is None else ()
+        if untyped and len(untyped) == len(first.schema):
+            raise UsageError(
+                f"{files[0]}: no value in it shows what the columns hold, and all would be text for good: begin with a file that has "
+                f"rows, or say it, as --type {untyped[0]}=int64"
+            )
+        wanted, key = (_schema_for(first.schema), key or ()) if table is None else (table.schema, table.key)
+        sources = [first, *(_read(file, hints, wanted) for file in files[1:])]
+        convert = partial(_converted, [*zip(sources, files, strict=True)], wanted, key)
+        batches = _all_checked(convert, in_steps) if table is None or in_steps else convert()
+        if table is None:
+            check_table(name, wanted, key)
+            table = open_().create_table(name, wanted, key=list(key))
+        _write(open_(), table, progress, batches, in_steps)
     finally:
         progress.end()
-    assert table is not None
     table._present()  # A client's later rows would have gone into another table of its name.
     there = table.count_rows()
     said = f"{name}: {progress.rows:,} rows loaded, {progress.rows / progress.seconds:,.0f} a second; the table has {there:,}"
@@ -118,15 +111,40 @@ def _check_types(table: Table, hints: Hints) -> None:
             )
 
 
-def _all_checked(convert: Callable[[], Iterator[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
-    """What `convert` gives, when it has come to the end once (rule 2)."""
+def _read(file: str, hints: Hints, wanted: pa.Schema | None) -> Rows:
+    return read_stream(sys.stdin.buffer, hints, wanted) if file == "-" else read_file(Path(file), hints, wanted)
+
+
+def _write(db: Database, table: Table, progress: _Progress, batches: Iterator[pa.RecordBatch], in_steps: bool) -> None:
+    try:
+        with contextlib.nullcontext() if in_steps else db.transaction():
+            # Files may differ in which columns they have.
+            for schema, alike in groupby(progress.counted(batches), attrgetter("schema")):
+                table.write(pieces(schema, alike))
+    except UsageError as error:
+        if not (in_steps and progress.rows):
+            raise
+        raise UsageError(
+            f"{error}\n{table.name}: up to {progress.rows:,} rows were loaded before that: loading them again does no harm"
+        ) from error
+
+
+def _all_checked(convert: Callable[[], Iterator[pa.RecordBatch]], in_steps: bool) -> Iterator[pa.RecordBatch]:
+    """What `convert` gives, when it has come to the end once."""
     kept, nbytes = [], 0
     for batch in convert():
         kept.append(batch)
         nbytes += batch.nbytes
         if nbytes > KEPT_BYTES_MAX:
             kept.clear()
+        if nbytes > TRANSACTION_BYTES_MAX and not in_steps:
+            raise too_many_changes()
     return convert() if nbytes > KEPT_BYTES_MAX else iter(kept)
+
+
+def _converted(files: Sequence[tuple[Rows, str]], wanted: pa.Schema, key: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    for rows, file in files:
+        yield from _fitted(rows, wanted, key, file)
 
 
 def _fitted(rows: Rows, wanted: pa.Schema, key: Sequence[str], file: str) -> Iterator[pa.RecordBatch]:

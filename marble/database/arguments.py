@@ -41,6 +41,12 @@ def sole_batch(data: object) -> pa.RecordBatch | None:
     return mended(batches[0]) if len(batches) == 1 else None
 
 
+def is_in_memory(data: object) -> bool:
+    """Whether Arrow `data` is no stream."""
+    is_polars = type(data).__module__ == "polars.dataframe.frame"
+    return is_polars or isinstance(data, pa.Table | pa.RecordBatch | pa.Array | pa.ChunkedArray)
+
+
 def one_batch(data: object) -> pa.RecordBatch:
     """All rows of `data`, which may be none."""
     # A stream may reuse its memory for the next batch.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import inspect
 import math
 import os
 import weakref
@@ -19,6 +20,8 @@ from typing import Any, Final, cast
 import pyarrow as pa
 
 from marble.database.alteration import difference
+from marble.database.attempts import attempted
+from marble.database.blocks import refuse_in_block, workspace_of
 from marble.database.changes import TablesChanges
 from marble.database.changes_together import follow_together
 from marble.database.divisions import division_beside, division_of
@@ -27,7 +30,8 @@ from marble.database.history import Replay, present_name, version_for, with_hist
 from marble.database.lease import Lease, LeaseKeeper
 from marble.database.partition_leases import CatalogLeases, PartitionLeases
 from marble.database.table import Table
-from marble.database.transaction import Transaction
+from marble.database.transaction import Pipelines, Transaction
+from marble.database.workspace import Workspace
 from marble.errors import OutcomeUnknownError, Reason, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
@@ -65,6 +69,7 @@ class Database:
         self._at_close: list[Callable[[], object]] = []
         """What ends after the router, in order."""
         self._kept: dict[str, Table] = {}
+        self._pipelines = Pipelines()
         self._leases: weakref.WeakValueDictionary[int, Lease] = weakref.WeakValueDictionary()
         wait_at_exit()
 
@@ -170,6 +175,7 @@ class Database:
         if existing is not None and not exist_ok:
             raise UsageError(f"table {name!r} exists already: open it with table(), or pass exist_ok=True")
         if existing is None:
+            refuse_in_block(self._router, "Database.create_table")
             _check_stamp(name, stored, options)
         known = TableInfo(0, name, stored, key) if existing is None else existing
         indexes = _indexes_of(with_history(self._router, known), stored, index) if index else []
@@ -364,26 +370,75 @@ class Database:
             )
 
     def _index(self, info: TableInfo, columns: Sequence[str], *, dropped: bool) -> bool:
+        refuse_in_block(self._router, "a change of secondary indexes")
         wanted = columns if dropped and not isinstance(columns, str) else check_index(info, columns)
         return self._router.index_table(info, wanted, dropped=dropped)
 
     def drop_table(self, name: str) -> int:
         """Drop `name` with all its rows. Returns the index at which that is committed and durable."""
+        refuse_in_block(self._router, "Database.drop_table")
         Table._redefined += 1
         index = self._router.drop_table(self.table(name).info)
         self._kept.pop(name, None)
         return index
 
-    def transaction(self) -> Transaction:
-        """Several changes that take effect at one index, all or none. See `Transaction`.
+    def transaction(self, *, wait: bool = True) -> Transaction:
+        """A serializable transaction, which commits when its block ends. See `Transaction`.
 
         ::
 
             with db.transaction() as t:
                 t.write("state", rows)
                 t.write("offsets", offsets)
+
+        Parameters
+        ----------
+        wait
+            False: leaving the block only starts the commit. The thread's next transaction sees its changes, and fails with its error
+            if it fails. Call `Transaction.result` on the last one.
         """
-        return Transaction(self._router, self.table)
+        return Transaction(self._router, self.table, self._sql, self._pipelines, wait=wait)
+
+    def transact[T](self, function: Callable[[Transaction], T], *, timeout_s: float | None = None) -> T:
+        """Call `function` in a transaction, again after each conflict, and return its result once that has committed.
+
+        ::
+
+            def count(t):
+                t.write("visits", {"page": "home", "n": t.get("visits", "home")["n"] + 1})
+
+            db.transact(count)
+
+        `function` may run several times, so it should change nothing but tables. A failed ``require`` is no conflict, and is raised.
+
+        Parameters
+        ----------
+        timeout_s
+            How long to retry. None: as long as any call may take.
+
+        Raises
+        ------
+        ConditionError
+            With ``is_conflict``, if every attempt conflicted. Nothing was written.
+        """
+
+        def attempt(work: Workspace) -> T:
+            transaction = self.transaction()
+            transaction._begin(work)
+            try:
+                result = function(transaction)
+            finally:
+                transaction._leave()
+            if inspect.isawaitable(result):
+                raise UsageError(
+                    "transact got a coroutine, and nothing was written: use marble.aio, or a plain function"
+                )
+            return result
+
+        if self._pipelines.last() is not None:
+            with self.transaction():  # Its conflict is none of `function`, and must not be retried.
+                pass
+        return attempted(self._router, attempt, timeout_s=timeout_s)[0]
 
     def lease(
         self,
@@ -490,14 +545,17 @@ class Database:
         request = ChangesRequest(wanted, *bounds, timeout_s, bool(snapshot), before=bool(before))
         return TablesChanges(self._router.group_route(wanted[0]), wanted, request)
 
-    def sql(self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None) -> pa.Table:
+    def sql(
+        self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None, *, validate: bool = True
+    ) -> pa.Table:
         """Run one SQL statement over the tables, by DuckDB in this process.
 
         ::
 
             db.sql("select city, sum(price) as total from orders where price > $least group by city", {"least": 5})
 
-        All tables of a query are read at one index. Filters and columns reach their scans, so that a look-up by key reads a block.
+        A query reads one snapshot, and a change is atomic. In a transaction block, the statement belongs to the block.
+        Filters and columns reach the scans, so that a look-up by key reads little.
 
         Parameters
         ----------
@@ -506,12 +564,14 @@ class Database:
             ``or replace`` or ``on conflict``; or ``update TABLE set ...`` and ``delete from TABLE``, with a ``where`` over the row.
         parameters
             Values for ``?`` or ``$1``, in order, or for ``$name``, by name.
+        validate
+            As for `Table.scan`. The rows that a statement changes are always validated.
 
         Returns
         -------
         pyarrow.Table
-            The rows. Of a change: one row, whose ``index`` is what `Table.write` returns, null if there was nothing to write. With
-            partitions it is only the highest of theirs, and none for ``unchanged_since``, ``at_index`` or ``since``.
+            The rows. Of a change: one row, whose ``index`` is what `Table.write` returns, null in a block or if there was nothing to write.
+            With partitions it is only the highest of theirs, and none for ``unchanged_since``, ``at_index`` or ``since``.
 
         Raises
         ------
@@ -520,15 +580,24 @@ class Database:
         ConditionError
             A plain ``insert`` has a key that exists, or has one key twice. Or other writers kept changing the statement's rows.
         """
-        from marble.database.sql import run
+        try:
+            return self._sql(workspace_of(self._router), query, parameters, validate)
+        except UsageError as error:
+            # It is about the query: marble's frames say nothing, and in a notebook hide the rest.
+            raise error.with_traceback(None) from None
+
+    def _sql(
+        self,
+        work: Workspace | None,
+        query: str,
+        parameters: Sequence[object] | Mapping[str, object] | None,
+        validate: bool,
+    ) -> pa.Table:
+        from marble.database.sql import Statements
         from marble.sql.calls import statement
 
         with statement():
-            try:
-                return run(self._router, query, parameters)
-            except UsageError as error:
-                # It is about the query: the way of it through here says nothing, and in a notebook hides the rest.
-                raise error.with_traceback(None) from None
+            return Statements(self._router, self._router.tables).run(query, parameters, work, validate=validate)
 
     def status(self) -> dict[str, Any]:
         """What the node, or the cluster as far as this client sees it, says of itself."""

@@ -5,7 +5,7 @@ Rule 1: what fits into one entry is one, and takes effect as a whole.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import pyarrow as pa
@@ -46,3 +46,18 @@ def parts(batch: pa.RecordBatch, bytes_max: int, more: int = 0) -> Iterator[pa.R
         yield batch
     else:
         yield from pieces(batch.schema, [batch], piece_bytes_max(bytes_max))
+
+
+def gathered(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[pa.RecordBatch]:
+    """The rows of `batches`, which have one schema, with small neighbours joined."""
+    held: list[pa.RecordBatch] = []
+    nbytes = 0
+    for batch in batches:
+        size = bytes_of_buffers(batch)
+        if held and nbytes + size > piece_bytes_max(bytes_max):
+            yield held[0] if len(held) == 1 else pa.concat_batches(held)
+            held, nbytes = [], 0
+        held.append(batch)
+        nbytes += size
+    if held:
+        yield held[0] if len(held) == 1 else pa.concat_batches(held)

@@ -1,6 +1,6 @@
-"""Updates of SQL that one entry of the log can do by itself: `set count = count - 1 where item = 'pen' and count >= 1`.
+"""Increments: updates that need no read, such as `set count = count - 1 where item = 'pen' and count >= 1`.
 
-Rule 1: what is not certainly the same as reading the row, judging it and writing it is left to `marble.database.sql_changes`.
+A statement is one only if that is certainly the same as reading the row, checking it and writing it.
 """
 
 from __future__ import annotations
@@ -13,15 +13,40 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from marble.database.arguments import addition, conditions_of
+from marble.database.sql_changes import name_among, updated_columns
 from marble.database.sql_columns import key_value
 from marble.database.values import is_text
-from marble.errors import UsageError
+from marble.errors import ConditionError, UsageError
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo
+from marble.router.router import Router
+from marble.sql.calls import begin_change
 from marble.sql.statements import Update
 
 
-def adjustment(
+class NoIncrementError(Exception):
+    """The statement has to read its rows. Nothing was done."""
+
+
+def increment(router: Router, info: TableInfo, statement: Update) -> int | None:
+    """Run `statement` as one log entry, and return its index; None if no row matches."""
+
+    def field_of(name: str) -> pa.Field:
+        return info.schema.field(name_among(name, info.schema.names, f"table {info.name!r} has no column"))
+
+    found = _adjustment(info, statement, updated_columns(info, statement), field_of)
+    if found is None:
+        raise NoIncrementError
+    begin_change()
+    try:
+        return router.run(router.change([found[0]], found[1]))
+    except ConditionError:
+        return None
+    except UsageError:
+        raise NoIncrementError from None  # The sum does not fit its column, which SQL has its own words for.
+
+
+def _adjustment(
     info: TableInfo, statement: Update, columns: Sequence[str], field_of: Callable[[str], pa.Field]
 ) -> tuple[TableChange, list[TableCondition]] | None:
     """What `statement` does to the one row that it names, and if what holds; None if it takes more.

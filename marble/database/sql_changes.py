@@ -1,66 +1,76 @@
-"""Changes that SQL asks for, made by conditional writes.
+"""Turns ``update`` and ``delete`` into the changes of a transaction.
 
-Rule 1: a row is changed only as it was read: if somebody has written it since, it is read and judged again. Rule 2: what comes back of a
-query is written as it is, or refused.
+A row is changed only as it was read: the transaction validates that. What a query gives is written as it is, or refused.
 """
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import itertools
-import math
-from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final
 
 import numpy as np
 import pyarrow as pa
 
 from marble.database.arguments import key_batch, one_batch, row_batch
-from marble.database.entries import fits
-from marble.database.sql_adjustments import adjustment
-from marble.database.sql_attempts import attempted, first_row
+from marble.database.overlay import keys_of
 from marble.database.sql_columns import check_told_apart, in_sql, key_value, rows_in_sql, stored
 from marble.database.sql_returning import Returned
 from marble.database.table import Table
-from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, as_column
-from marble.database.window import commit
-from marble.errors import ConditionError, UsageError
-from marble.model.conditions import ConditionKind, same_values
-from marble.model.requests import TableChange, TableCondition
+from marble.database.values import as_column
+from marble.database.workspace import Workspace
+from marble.errors import UsageError
+from marble.model.conditions import same_values
+from marble.model.requests import TableChange
 from marble.model.schema import TableInfo, nearest
 from marble.model.selection import filter_rows, take_rows
-from marble.router.route import KeysApartError
 from marble.router.router import Router
-from marble.sql.calls import begin_change
 from marble.sql.engine import Ask, Parameters
 from marble.sql.statements import ROW, Delete, Rows, Update, quoted
 from marble.types import EntryKind
+
+FIRST_ROWS: Final = 1024
+READ_ROWS_MAX: Final = 1 << 18
+READ_BYTES: Final = 16 << 20
+"""A statement reads the rows that it changes in parts: few at first, and then about so many bytes."""
 
 
 class AlteredError(Exception):
     """The table has other columns than when the statement began. Nobody outside hears of it."""
 
 
-type Apart = Callable[[], None] | None
-"""Given where the changes of a call are gathered into one entry: makes those so far, and each later one by itself."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(slots=True)
 class Asking:
-    """How the queries of one statement are answered: over all tables of the database, or with its `parameters` over what is given.
+    """One run of a statement, as a part of the transaction ``work``.
 
-    ``returned`` gathers what the statement is to answer, if it says so, and ``made`` the indexes of its steps.
-    ``one_row_each``: each inserted row stands for one execution of the statement, so a later row replaces an earlier one.
+    Its queries are answered over ``all_tables`` of the database, or by ``ask`` over what is given. ``returned`` gathers its answer.
+    ``one_row_each``: each inserted row stands for one execution, so a later row replaces an earlier one. ``is_alone``: it is in no
+    block, so an error may wait for the commit. ``writes_back``: it writes values that it has read.
     """
 
+    work: Workspace
     all_tables: Callable[[str, Parameters], pa.Table]
     parameters: Parameters
     ask: Ask
     returned: Returned | None = None
-    made: list[int] = dataclasses.field(default_factory=list)
     one_row_each: bool = False
-    apart: Apart = None
+    is_alone: bool = True
+    writes_back: bool = False
+    row_count: int = 0
+
+    def note(self, rows: pa.RecordBatch) -> None:
+        """These rows are written or deleted."""
+        self.row_count += rows.num_rows
+        if self.returned is not None:
+            self.returned.add([self.returned.of(rows)])
+
+    def read(self, info: TableInfo, keys: pa.RecordBatch) -> pa.RecordBatch:
+        """A row or nulls for each key. Raises AlteredError: written in former columns, they would lose values."""
+        rows, _ = self.work.own_reads.get_many(info, keys)
+        if (rows.schema.names, rows.schema.types) != (info.schema.names, info.schema.types):
+            raise AlteredError
+        return rows
 
 
 def name_among(wanted: str, known: Sequence[str], what: str) -> str:
@@ -73,53 +83,31 @@ def name_among(wanted: str, known: Sequence[str], what: str) -> str:
     return found[0]
 
 
-def delete(router: Router, table: Table, statement: Delete, asking: Asking) -> int | None:
-    """Delete rows, and return the index at which they are gone; None if there are none."""
-    # Parameters without a use are refused by the other way: a condition may have been forgotten.
+def delete(table: Table, statement: Delete, asking: Asking) -> Iterator[TableChange]:
+    info = table.info
+    # Parameters without a use are refused by the query: a condition may have been forgotten.
     if not (statement.rows.condition or asking.parameters) and asking.returned is None:
-        begin_change()
-        return table.delete_range(between=(None, None))
-    check_told_apart(table.info, statement.rows.named)
+        asking.row_count = -1
+        yield TableChange(EntryKind.DELETE_RANGE, info)
+        return
+    check_told_apart(info, statement.rows.named)
     keys = _keys(table, statement.rows.equal or (), f"delete from {table.name}")
     if keys is not None and asking.returned is None:
-        begin_change()
-        batch = key_batch(table.info, keys) if table.partitions else None
-        if batch is not None and batch.num_rows > 1 and fits(batch, router.entry_bytes_max):
-            return commit(router, [TableChange(EntryKind.DELETE, table.info, batch)])  # In all, or none.
-        return table.delete(keys)
-    change = _Change(router, table, statement.rows, (), asking)
-    return change.of_found() if keys is None else change.of_all(key_batch(table.info, keys))
+        asking.row_count = -1
+        yield from [TableChange(EntryKind.DELETE, info, key_batch(info, keys))] if keys else ()
+    else:
+        yield from _changes(table, statement.rows, (), keys, asking)
 
 
-def update(router: Router, table: Table, statement: Update, asking: Asking) -> int | None:
-    """Write rows with new values, and return the index at which they are there; None if there are none."""
-    what, info = f"update {table.name}", table.info
+def update(table: Table, statement: Update, asking: Asking) -> Iterator[TableChange]:
+    columns = updated_columns(table.info, statement)
+    keys = _keys(table, statement.rows.equal or (), f"update {table.name}")
+    return _changes(table, statement.rows, columns, keys, asking)
+
+
+def updated_columns(info: TableInfo, statement: Update) -> list[str]:
     check_told_apart(info, (*statement.columns, *statement.rows.named))
-    columns = changeable(info, statement.columns, what)
-    alone = None
-    if asking.returned is None and asking.apart is None:
-        alone = adjustment(
-            info,
-            statement,
-            columns,
-            lambda name: info.schema.field(name_among(name, info.schema.names, f"table {info.name!r} has no column")),
-        )
-    if alone is not None:
-        # If a number is too large, the usual way does it, or says what is wrong.
-        with contextlib.suppress(UsageError):
-            return _adjust(router, *alone)
-    change = _Change(router, table, statement.rows, columns, asking)
-    keys = _keys(table, statement.rows.equal or (), what)
-    return change.of_found() if keys is None else change.of_all(key_batch(info, keys))
-
-
-def _adjust(router: Router, change: TableChange, conditions: Sequence[TableCondition]) -> int | None:
-    """Make `change` by an entry that is judged where it is applied; None if the row is not there, or another one than is wanted."""
-    begin_change()
-    try:
-        return router.run(router.change([change], conditions))
-    except ConditionError:
-        return None
+    return changeable(info, statement.columns, f"update {info.name}")
 
 
 def changeable(info: TableInfo, wanted: Sequence[str], what: str) -> list[str]:
@@ -136,91 +124,44 @@ def changeable(info: TableInfo, wanted: Sequence[str], what: str) -> list[str]:
     return columns
 
 
-class _Change:
-    """One change of rows of a table: new values for `columns`, or their deletion if there are none."""
-
-    def __init__(self, router: Router, table: Table, rows: Rows, columns: Sequence[str], asking: Asking) -> None:
-        self._router = router
-        self._entry_bytes_max = router.entry_bytes_max
-        self._table = table
-        self._info = table.info
-        self._rows = rows
-        self._columns = columns
-        self._asking = asking
-
-    def of_found(self) -> int | None:
-        """Change the rows that the condition holds for, in bounded steps."""
-        names = self._info.key
-        _check_keys_are_kept(self._table)
-        found = self._asking.all_tables(self._rows.query(*map(quoted, names)), self._asking.parameters)
-        # A value that does not fit is refused before the first step.
-        values = with_defaults(self._info, self._columns, self._rows, found.columns[len(names) :])
-        new = new_values(self._info, self._columns, values)
-        if found.num_rows == 0:
-            return None
-        keys = pa.table(
-            [stored(found.column(i), self._info.schema.field(name), "") for i, name in enumerate(names)],
-            names=list(names),
+def _changes(
+    table: Table, wanted: Rows, columns: Sequence[str], named: Sequence[object] | None, asking: Asking
+) -> Iterator[TableChange]:
+    """New values for `columns` of the `wanted` rows, or their deletion if there are none. `named`: their keys, if they are known."""
+    info = table.info
+    keys = _found_keys(table, wanted, columns, asking) if named is None else key_batch(info, named)
+    first, count = 0, FIRST_ROWS
+    while first < keys.num_rows:
+        found = asking.read(info, keys.slice(first, count))
+        first, count = first + count, next_count(found)
+        rows, values = judged(info, wanted, filter_rows(found, found.column(info.key[0]).is_valid()), asking)
+        if not rows.num_rows:
+            continue
+        if columns:
+            rows = with_values(info, rows, columns, with_defaults(info, columns, wanted, values))
+            asking.writes_back = True
+        asking.note(rows)
+        yield (
+            TableChange(EntryKind.WRITE, info, rows)
+            if columns
+            else TableChange(EntryKind.DELETE, info, keys_of(info, rows))
         )
-        _check_same_keys(self._info, keys, new)
-        parts = self._divided(key_batch(self._info, keys))
-        if found.num_rows <= ENTRY_ROWS_MAX:
-            return self._change(parts, ENTRY_BYTES_MAX)
-        self._apart()
-        steps = [
-            part.slice(first, ENTRY_ROWS_MAX) for part in parts for first in range(0, part.num_rows, ENTRY_ROWS_MAX)
-        ]
-        return last_of([self._change([step], ENTRY_BYTES_MAX) for step in steps])
 
-    def of_all(self, keys: pa.RecordBatch) -> int | None:
-        """Change the rows with these keys that the condition holds for: all of them, or none."""
-        return self._change(self._divided(keys), None)
 
-    def _divided(self, keys: pa.RecordBatch) -> Sequence[pa.RecordBatch]:
-        return self._router.route(self._info).divide(keys)
+def next_count(rows: pa.RecordBatch) -> int:
+    """How many rows to read after these, so that memory stays bounded."""
+    return max(1, min(READ_ROWS_MAX, READ_BYTES * rows.num_rows // max(1, rows.nbytes)))
 
-    def _apart(self) -> None:
-        if self._asking.apart is not None:
-            self._asking.apart()
 
-    def _change(self, parts: Sequence[pa.RecordBatch], bytes_max: int | None) -> int | None:
-        """Change the rows with the keys in `parts`, each of one partition: all, or if they have more than `bytes_max`, fewer at a time."""
-
-        fewer: list[Sequence[pa.RecordBatch]] = []
-
-        def change() -> int | None:
-            plans = self._plans(parts)
-            if bytes_max is not None:
-                read = sum(plan.nbytes for plan in plans)
-                if read > bytes_max or not all(plan.fits(self._entry_bytes_max) for plan in plans):
-                    fewer.extend(_cut(parts, read // bytes_max + 2))
-            return None if fewer else make(self._router, plans, self._asking)
-
-        index = attempted(self._router, change, first_row(self._info, parts))
-        if not fewer:
-            return index
-        # Not within an attempt: the next one would change again what is done.
-        self._apart()
-        return last_of([self._change(each, bytes_max) for each in fewer])
-
-    def _plans(self, parts: Sequence[pa.RecordBatch]) -> list[Plan]:
-        """What is to be done with the rows that have these keys."""
-        reads = read_parts(self._router, self._info, parts)
-        there = [filter_rows(read.rows, read.rows.column(self._info.key[0]).is_valid()) for read in reads]
-        found = zip(judged(self._info, self._rows, there, self._asking), reads, strict=True)
-        return [self._plan(rows, values, read.at) for (rows, values), read in found if rows.num_rows]
-
-    def _plan(self, rows: pa.RecordBatch, values: Sequence[pa.ChunkedArray], index: int) -> Plan:
-        """The change of `rows`, which were read of one partition at `index`."""
-        nbytes, there = rows.nbytes, key_batch(self._info, rows.select(list(self._info.key)))
-        change = TableChange(EntryKind.DELETE, self._info, there)
-        if self._columns:
-            rows = with_values(
-                self._info, rows, self._columns, with_defaults(self._info, self._columns, self._rows, values)
-            )
-            change = TableChange(EntryKind.WRITE, self._info, rows)
-        condition = TableCondition(ConditionKind.UNCHANGED, self._info, there, index)
-        return Plan([change], [condition], [rows], nbytes)
+def _found_keys(table: Table, wanted: Rows, changed: Sequence[str], asking: Asking) -> pa.RecordBatch:
+    """Of the rows that the condition holds for."""
+    info = table.info
+    _check_keys_are_kept(table)
+    found = asking.all_tables(wanted.query(*map(quoted, info.key)), asking.parameters)
+    # Also without rows, a value of the wrong type is refused.
+    new_values(info, changed, with_defaults(info, changed, wanted, found.columns[len(info.key) :]))
+    columns = [stored(found.column(at), info.schema.field(name), "") for at, name in enumerate(info.key)]
+    return key_batch(info, pa.table(columns, names=list(info.key)))
 
 
 def _check_keys_are_kept(table: Table) -> None:
@@ -228,7 +169,7 @@ def _check_keys_are_kept(table: Table) -> None:
     for name in table.key:
         if table.schema.field(name).type == pa.duration("ns"):
             try:
-                table.scan([name]).to_table().column(0).cast(pa.duration("us"))
+                table.scan([name], validate=False).to_table().column(0).cast(pa.duration("us"))
             except pa.ArrowInvalid:
                 raise UsageError(
                     f"table {table.name!r}: keys in column {name!r} have parts of a microsecond, and SQL has whole ones: "
@@ -236,102 +177,29 @@ def _check_keys_are_kept(table: Table) -> None:
                 ) from None
 
 
-def _cut(parts: Sequence[pa.RecordBatch], count: int) -> list[Sequence[pa.RecordBatch]]:
-    """The same rows in about `count` steps, or more; nothing if it is one row."""
-    total = sum(part.num_rows for part in parts)
-    rows = math.ceil(total / count)
-    return [[part.slice(first, rows)] for part in parts for first in range(0, part.num_rows, rows)] if total > 1 else []
-
-
-class Plan(NamedTuple):
-    """Changes by which ``rows`` come or go, if the conditions hold. ``nbytes``: of the rows that were read for them."""
-
-    changes: Sequence[TableChange]
-    conditions: Sequence[TableCondition]
-    rows: Sequence[pa.RecordBatch]
-    nbytes: int = 0
-
-    def fits(self, entry_bytes_max: int) -> bool:
-        """Whether one entry holds it."""
-        first, *others = (part.batch for parts in (self.changes, self.conditions) for part in parts if part.batch)
-        return fits(first, entry_bytes_max, sum(map(pa.ipc.get_record_batch_size, others)))
-
-
-class Read(NamedTuple):
-    """What one partition had after entry ``at`` under the keys of ``asked``: a row for each, or nulls."""
-
-    asked: pa.RecordBatch
-    rows: pa.RecordBatch
-    at: int
-
-
-def read_rows(router: Router, info: TableInfo, keys: pa.RecordBatch) -> tuple[pa.RecordBatch, int]:
-    """The rows with these keys, and the index of their state. Raises AlteredError: written in former columns, they would lose values."""
-    rows, index = router.route(info).get_many_indexed(keys, "linearizable", None)
-    if (rows.schema.names, rows.schema.types) != (info.schema.names, info.schema.types):
+def check_not_altered(router: Router, info: TableInfo) -> None:
+    """Raise AlteredError if rows may have been read in other columns of the same names and types."""
+    present = router.find(info.name)
+    if present is not None and present.is_same_table(info) and present.id != info.id:
         raise AlteredError
-    return rows, index
-
-
-def read_parts(router: Router, info: TableInfo, parts: Sequence[pa.RecordBatch]) -> list[Read]:
-    """The rows with the keys of `parts`, each of which was of one partition. Its range of keys may have split since."""
-    found = []
-    for part in parts:
-        try:
-            found.append(Read(part, *read_rows(router, info, key_batch(info, part.select(list(info.key))))))
-        except KeysApartError:
-            found += read_parts(router, info, router.route(info).divide(part))
-    return found
-
-
-def make(router: Router, plans: Sequence[Plan], asking: Asking) -> int | None:
-    """Carry out all `plans`, and return the index; None: there are none. Raises ConditionError if nothing was done."""
-    if not plans:
-        return None
-    changes = [change for plan in plans for change in plan.changes]
-    conditions = [condition for plan in plans for condition in plan.conditions]
-    rows = [batch for plan in plans for batch in plan.rows]
-    answers = [] if asking.returned is None else [asking.returned.of(pa.concat_batches(rows))]
-    _check_not_altered(router, changes, conditions)
-    begin_change()
-    index = commit(router, changes, conditions)
-    asking.made.append(index)
-    if asking.returned is not None:
-        asking.returned.add(answers)
-    return index
-
-
-def _check_not_altered(router: Router, changes: Sequence[TableChange], conditions: Sequence[TableCondition]) -> None:
-    """Raise AlteredError if rows are written back that may have been read in other columns of the same names and types."""
-    info = changes[0].table
-    if changes[0].kind is EntryKind.WRITE and any(each.kind is ConditionKind.UNCHANGED for each in conditions):
-        present = router.find(info.name)
-        if present is not None and present.is_same_table(info) and present.id != info.id:
-            raise AlteredError
 
 
 def judged(
-    info: TableInfo,
-    wanted: Rows,
-    parts: Sequence[pa.RecordBatch],
-    asking: Asking,
-    excluded: Sequence[pa.RecordBatch] = (),
-) -> list[tuple[pa.RecordBatch, Sequence[pa.ChunkedArray]]]:
-    """Of each of `parts` the rows that the condition of `wanted` holds for, and their new values. One query does for all: others may
-    write them meanwhile.
+    info: TableInfo, wanted: Rows, rows: pa.RecordBatch, asking: Asking, excluded: pa.RecordBatch | None = None
+) -> tuple[pa.RecordBatch, Sequence[pa.ChunkedArray]]:
+    """Those of `rows` that the condition of `wanted` holds for, and their new values.
 
     `excluded`: what was to be inserted in place of each, as SQL calls it.
     """
-    starts = np.cumsum([0, *map(len, parts)])
-    if starts[-1] == 0:
-        return [(rows, ()) for rows in parts]
+    if not rows.num_rows:
+        return rows, ()
     schema = in_sql(info).lookup_schema
-    shown = pa.Table.from_batches([rows_in_sql(rows, schema) for rows in parts if rows.num_rows])
-    beside = {ROW: pa.array(np.arange(starts[-1]))}
-    if excluded:
-        given = pa.schema(map(schema.field, excluded[0].schema.names))
-        structs = [rows_in_sql(rows, given).to_struct_array() for rows in excluded if rows.num_rows]
-        beside["excluded"] = pa.chunked_array(structs)
+    shown = pa.table(rows_in_sql(rows, schema))
+    beside = {ROW: pa.array(np.arange(rows.num_rows))}
+    if excluded is not None:
+        beside["excluded"] = rows_in_sql(
+            excluded, pa.schema(map(schema.field, excluded.schema.names))
+        ).to_struct_array()
     if wanted.is_whole_named:
         # A second table takes longer, and leaves the row as it is.
         wanted = dataclasses.replace(wanted, condition=f"positional join _marble_beside {wanted.condition}")
@@ -344,11 +212,7 @@ def judged(
         found, places = take_rows(found, pa.array(np.argsort(places))), np.sort(places)
     if not np.diff(places).all():
         raise UsageError(f"update {info.name}: there are several new values for one row: give one for each")
-    cuts = itertools.starmap(slice, itertools.pairwise(np.searchsorted(places, starts).tolist()))
-    return [
-        (take_rows(rows, pa.array(places[cut] - start)), found[cut].columns[1:])
-        for rows, start, cut in zip(parts, starts[:-1], cuts, strict=True)
-    ]
+    return take_rows(rows, pa.array(places)), found.columns[1:]
 
 
 def new_values(
@@ -402,11 +266,6 @@ def default_of(info: TableInfo, name: str) -> pa.Array:
     if info.lineage is not None and name in info.lineage.defaults.schema.names:
         return info.lineage.defaults.column(name)
     return pa.nulls(1, info.schema.field(name).type)
-
-
-def last_of(indexes: Sequence[int | None]) -> int | None:
-    """The index at which all steps are done; None if none had anything to do."""
-    return max((index for index in indexes if index is not None), default=None)
 
 
 def _keys(table: Table, where: Sequence[tuple[str, Sequence[object]]], what: str) -> list[tuple[object, ...]] | None:

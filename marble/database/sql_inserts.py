@@ -1,53 +1,47 @@
 """Executes ``insert``: plain, ``or replace``, ``or ignore`` and ``on conflict``.
 
-Invariant: a new row is written only if its key is absent, and an existing row is changed only as it was read. Writes that do not depend
-on the existing row need neither condition: merges, and replacements of all columns.
+A new row is written only if its key is absent, and an existing row is changed only as it was read. Writes that do not depend on the
+existing row read nothing: merges, and replacements of all columns.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.rows import KeyCodec
+from marble._core.lsm import Memtable
 from marble.database.arguments import absence, key_batch, one_batch, row_batch
-from marble.database.entries import fits, piece_bytes_max
-from marble.database.sql_attempts import attempted, first_row
+from marble.database.entries import gathered
+from marble.database.overlay import keys_of
 from marble.database.sql_changes import (
+    FIRST_ROWS,
     Asking,
-    Plan,
-    Read,
     changeable,
     default_of,
     judged,
-    last_of,
-    make,
     name_among,
-    read_parts,
+    next_count,
     with_defaults,
     with_values,
 )
 from marble.database.sql_columns import check_told_apart, stored
 from marble.database.table import Table
-from marble.database.values import ENTRY_BYTES_MAX, ENTRY_ROWS_MAX, pieces
-from marble.errors import REFUSALS, ConditionError, OutcomeUnknownError, UsageError
-from marble.model.conditions import ConditionKind, explained, failed, text_of
-from marble.model.requests import TableChange, TableCondition
-from marble.model.schema import TableInfo, expired_rows
+from marble.database.values import pieces
+from marble.database.workspace import Part
+from marble.errors import ConditionError, UsageError
+from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX
+from marble.model.conditions import explained, failed, text_of
+from marble.model.requests import TableChange
+from marble.model.schema import TableInfo
 from marble.model.selection import filter_rows, take_rows
-from marble.model.table_options import expired_until
-from marble.router.router import Router
-from marble.sql.calls import begin_change
 from marble.sql.engine import Parameters
 from marble.sql.parameters import parameter_names, values_for
-from marble.sql.statements import Conflict, Insert, check_all_used, listed_values
+from marble.sql.statements import ROW, Conflict, Insert, check_all_used, listed_values
 from marble.sql.value_lists import alike_rows
 from marble.types import EntryKind
 
@@ -58,54 +52,62 @@ class RepeatedKeyError(UsageError):
     """Several rows of one statement would change the same one. Nothing was done."""
 
 
-def insert(router: Router, table: Table, statement: Insert, asking: Asking) -> int | None:
-    """Write the rows of a query, and return the index at which they are there; None if there was nothing to write."""
+def insert(table: Table, statement: Insert, asking: Asking) -> Iterable[Part]:
+    """The changes and conditions that write the rows of a query."""
     info, conflict = table.info, statement.conflict
     if asking.returned is not None and (info.options.filled or info.options.merge):
         raise UsageError(f"insert into {table.name}: marble itself computes some columns: ask for the rows afterwards")
     if conflict is None:
-        return append(router, table, _inserted(table, statement, asking, asking.parameters), asking)
+        return _append(info, _inserted(table, statement, asking, asking.parameters), asking)
     if conflict.replaces:
-        return _replace(router, table, _inserted(table, statement, asking, asking.parameters), asking)
-    change = _Conflicting(router, table, conflict, asking)
+        return _replace(info, _inserted(table, statement, asking, asking.parameters), asking)
+    change = _Conflicting(info, conflict, asking)
     rows = _inserted(table, statement, asking, values_for(statement.query, asking.parameters))
     if rows.num_rows == 0:
-        return None
+        return ()
     batch = _completed(info, _as_batch(rows))
     if (repeats := _repeats(info, batch)).true_count and conflict.rows is not None:
         raise RepeatedKeyError(
             f"insert into {info.name}: several rows have the same key, and each may change only once: give one for each"
         )
-    return change.of_all(filter_rows(batch, pc.invert(repeats)))
+    return change.changes(filter_rows(batch, pc.invert(repeats)))
 
 
-def append(router: Router, table: Table, rows: pa.Table, asking: Asking) -> int | None:
-    """Execute a plain ``insert`` of `rows`. A duplicate key raises ConditionError, unless the table has merge operators."""
-    info = table.info
-    if rows.num_rows == 0:
-        return None
-    if info.options.merge:
-        return _write(table, rows, asking)
-    batch = _completed(info, _as_batch(rows))
-    check_distinct(info, batch)
-    steps = _steps(router, table, batch)
-    # The condition of a step covers neither later steps nor rows that this call has gathered.
-    if len(steps) > 1 or asking.apart is not None:
-        for step in steps:
-            _check_absent(router, info, step)
-    _separate(asking, steps)
-    indexes: list[int | None] = []
-    for step in steps:
-        plans = [Plan([TableChange(EntryKind.WRITE, info, part)], [absence(info, part)], [part]) for part in step]
-        try:
-            indexes.append(make(router, plans, asking))
-        except ConditionError as error:
-            if indexes:
-                raise OutcomeUnknownError(
-                    f"insert into {info.name}: some rows are written, then another writer took a key of the rest: {error}"
-                ) from error
-            raise ConditionError(f"duplicate key: {error}. {_REMEDY}", row=error.row) from None
-    return last_of(indexes)
+def appended(info: TableInfo, batches: Iterable[pa.RecordBatch]) -> Iterator[Part]:
+    """A plain ``insert`` of rows that fit the table. A duplicate key fails a condition, unless the table has merge operators."""
+    for batch in batches:
+        if not info.options.merge:
+            check_distinct(info, batch)
+            yield absence(info, batch)
+        yield TableChange(EntryKind.WRITE, info, batch)
+
+
+def duplicate_key(failed: ConditionError) -> ConditionError:
+    """What a condition of `appended` means."""
+    return ConditionError(f"duplicate key: {failed}. {_REMEDY}", row=failed.row)
+
+
+def _append(info: TableInfo, rows: pa.Table, asking: Asking) -> Iterator[Part]:
+    batches = _noted(info, rows, asking)
+    if asking.is_alone or info.options.merge or not rows.num_rows:
+        yield from appended(info, batches)
+        return
+    # The block goes on after the statement, which must know now whether it fails.
+    checked = [*batches]
+    check_distinct(info, pa.concat_batches([keys_of(info, batch) for batch in checked]))
+    for batch in checked:
+        found = asking.read(info, keys_of(info, batch))
+        if (found := filter_rows(found, found.column(info.key[0]).is_valid())).num_rows:
+            raise duplicate_key(explained(failed(0, info, found.select(info.key), found, "there is a row"), [info]))
+        yield TableChange(EntryKind.WRITE, info, batch)
+
+
+def _noted(info: TableInfo, rows: pa.Table, asking: Asking) -> Iterator[pa.RecordBatch]:
+    """`rows` as they are written, in batches of bounded size."""
+    batches = (_completed(info, batch) for batch in pieces(rows.schema, rows.to_batches()) if batch.num_rows)
+    for batch in gathered(batches, asking.work.router.entry_bytes_max):
+        asking.note(batch)
+        yield batch
 
 
 def check_distinct(info: TableInfo, rows: pa.RecordBatch) -> None:
@@ -117,29 +119,20 @@ def check_distinct(info: TableInfo, rows: pa.RecordBatch) -> None:
         )
 
 
-def _check_absent(router: Router, info: TableInfo, parts: Sequence[pa.RecordBatch]) -> None:
-    """Raise ConditionError if the table has a row with one of the keys in `parts`."""
-    for read in read_parts(router, info, parts):
-        if (found := filter_rows(read.rows, _living(info, read.rows, by_clock=True))).num_rows:
-            error = explained(failed(0, info, found.select(info.key), found, "there is a row"), [info])
-            raise ConditionError(f"duplicate key: {error}. {_REMEDY}", row=error.row)
-
-
 def _key_text(info: TableInfo, rows: pa.RecordBatch) -> str:
     values = [text_of(rows.column(name)[0]) for name in info.key]
     return values[0] if len(values) == 1 else f"({', '.join(values)})"
 
 
-def _replace(router: Router, table: Table, rows: pa.Table, asking: Asking) -> int | None:
+def _replace(info: TableInfo, rows: pa.Table, asking: Asking) -> Iterable[Part]:
     """Execute ``insert or replace`` as DuckDB does: a row keeps the columns that `rows` lack, and the first of equal keys wins."""
-    info = table.info
     if info.options.merge:
         raise UsageError(
             f"insert or replace into {info.name}: the table has merge operators, so its rows cannot be replaced: "
             "use a plain `insert` to merge, or delete the rows first"
         )
     if rows.num_rows == 0:
-        return None
+        return ()
     batch = _as_batch(rows)
     named = [name for name in batch.schema.names if name not in (*info.key, *info.options.filled)]
     kept = [field for field in info.schema if field.name not in (*info.key, *info.options.filled, *named)]
@@ -151,8 +144,8 @@ def _replace(router: Router, table: Table, rows: pa.Table, asking: Asking) -> in
     if not asking.one_row_each:
         batch = filter_rows(batch, pc.invert(_repeats(info, batch)))
     if not kept:
-        return _write(table, pa.table(batch), asking)
-    return _Conflicting(router, table, Conflict((), tuple(named), replaces=True), asking).of_all(batch)
+        return (TableChange(EntryKind.WRITE, info, each) for each in _noted(info, pa.table(batch), asking))
+    return _Conflicting(info, Conflict((), tuple(named), replaces=True), asking).changes(batch)
 
 
 def _as_batch(rows: pa.Table) -> pa.RecordBatch:
@@ -171,33 +164,14 @@ def _completed(info: TableInfo, rows: pa.RecordBatch) -> pa.RecordBatch:
 
 def _repeats(info: TableInfo, rows: pa.RecordBatch) -> pa.BooleanArray:
     """Which of `rows` have the key of an earlier one."""
-    keys = KeyCodec(info.key_schema).encode(key_batch(info, rows.select(list(info.key)))).to_pylist()
-    # Codes are assigned in order of first appearance.
-    codes = pa.array(keys, pa.large_binary()).dictionary_encode().indices.to_numpy()
-    return pa.array(np.diff(np.maximum.accumulate(codes), prepend=-1) == 0)
-
-
-def _steps(router: Router, table: Table, rows: pa.RecordBatch) -> list[Sequence[pa.RecordBatch]]:
-    """`rows` as atomic steps, each with one batch per partition. There is one step unless the rows exceed the size limits."""
-    info, limit = table.info, router.entry_bytes_max
-    parts = router.route(info).divide(rows)
-    # The condition repeats the keys in the log entry.
-    fit = all(fits(part, limit, part.select(info.key).nbytes) for part in parts)
-    if fit and rows.nbytes <= ENTRY_BYTES_MAX and rows.num_rows <= ENTRY_ROWS_MAX:
-        return [parts]
-    return [[step] for part in parts for step in pieces(part.schema, [part], piece_bytes_max(limit))]
-
-
-def _separate(asking: Asking, steps: Sequence[object]) -> None:
-    if len(steps) > 1 and asking.apart is not None:
-        asking.apart()
-
-
-def _living(info: TableInfo, rows: pa.RecordBatch, *, by_clock: bool) -> pa.BooleanArray:
-    """Which of the `rows` of a look-up exist. `by_clock`: leave out those that have expired since the log's last entry."""
-    known = rows.column(info.key[0]).is_valid()
-    until = expired_until(info.schema, info.options, time.time_ns() // 1000) if by_clock else None
-    return known if until is None else pc.and_not(known, expired_rows(rows, info, until))
+    repeats = np.ones(rows.num_rows, bool)
+    places = pa.array(np.arange(rows.num_rows)[::-1])  # Of equal keys a memtable keeps the last.
+    keys = take_rows(key_batch(info, rows.select(list(info.key))), places).append_column(ROW, places)
+    firsts = Memtable(keys.schema, info.key)
+    firsts.upsert(keys, 1)
+    for batch in firsts.snapshot().scan(SCAN_BATCH_ROWS_MAX, [ROW]):
+        repeats[batch.column(0).to_numpy()] = False
+    return pa.array(repeats)
 
 
 def _inserted(table: Table, statement: Insert, asking: Asking, parameters: Parameters) -> pa.Table:
@@ -232,22 +206,6 @@ def _queried(table: Table, statement: Insert, asking: Asking, parameters: Parame
     )
 
 
-def _write(table: Table, rows: pa.Table, asking: Asking) -> int | None:
-    # All are checked before the first is written.
-    batches = [_completed(table.info, batch) for batch in pieces(rows.schema, rows.to_batches()) if batch.num_rows]
-    answers = [] if asking.returned is None else [asking.returned.of(one_batch(pa.Table.from_batches(batches)))]
-    begin_change()
-    try:
-        index = table.write(pa.Table.from_batches(batches))
-    except REFUSALS as error:
-        if len(batches) == 1:
-            raise
-        raise OutcomeUnknownError(f"insert into {table.name}: some of its rows may be written: {error}") from error
-    if asking.returned is not None:
-        asking.returned.add(answers)
-    return index
-
-
 def _rows_of(table: Table, statement: Insert, rows: pa.Table) -> pa.Table:
     """`rows` with the names and types of the columns that the statement means."""
     names = table.schema.names
@@ -272,10 +230,9 @@ def _rows_of(table: Table, statement: Insert, rows: pa.Table) -> pa.Table:
 class _Conflicting:
     """Rows for a table that may have others with their keys, which `conflict` decides about."""
 
-    def __init__(self, router: Router, table: Table, conflict: Conflict, asking: Asking) -> None:
-        self._router = router
-        self._table = table
-        self._info = info = table.info
+    def __init__(self, info: TableInfo, conflict: Conflict, asking: Asking) -> None:
+        self._info = info
+        self._asking = self._judging = asking
         self._conflict = conflict
         self._what = f"insert into {info.name}"
         target = [name_among(name, info.schema.names, f"{self._what}: no column") for name in conflict.target]
@@ -287,61 +244,34 @@ class _Conflicting:
         if conflict.rows is not None:
             check_told_apart(info, (*conflict.columns, *conflict.rows.named))
             self._columns = changeable(info, conflict.columns, self._what)
-            asking = replace(asking, parameters=values_for(conflict.rows.query("1"), asking.parameters))
+            self._judging = replace(asking, parameters=values_for(conflict.rows.query("1"), asking.parameters))
         elif info.options.merge:
             raise UsageError(f"{self._what}: its rows are merged with what is there: leave out `on conflict`")
-        self._asking = asking
-        self._log_was_quiet = True
-        """Whether it may have been: until an attempt of this has moved its time on."""
 
-    def of_all(self, rows: pa.RecordBatch) -> int | None:
-        """Write `rows`: all of them, or none, unless there are many."""
-        steps = _steps(self._router, self._table, rows)
-        _separate(self._asking, steps)
-        return last_of(
-            [attempted(self._router, partial(self._write, step), first_row(self._info, step)) for step in steps]
-        )
+    def changes(self, rows: pa.RecordBatch) -> Iterator[TableChange]:
+        info, first, count = self._info, 0, FIRST_ROWS
+        while first < rows.num_rows:
+            given = rows.slice(first, count)
+            found = self._asking.read(info, key_batch(info, given.select(list(info.key))))
+            first, count = first + count, min(next_count(found), next_count(given))
+            exists = found.column(info.key[0]).is_valid()
+            new = filter_rows(given, pc.invert(exists))
+            changed = self._changed(filter_rows(found, exists), filter_rows(given, exists))
+            for batch in filter(None, (_completed(info, new) if new.num_rows else None, changed)):
+                self._asking.note(batch)
+                yield TableChange(EntryKind.WRITE, info, batch)
 
-    def _write(self, parts: Sequence[pa.RecordBatch]) -> int | None:
-        try:
-            return make(self._router, self._plans(parts), self._asking)
-        except ConditionError:
-            self._log_was_quiet = False
-            raise
-
-    def _plans(self, parts: Sequence[pa.RecordBatch]) -> list[Plan]:
-        """What is to be done with these rows."""
-        reads = read_parts(self._router, self._info, parts)
-        known = [_living(self._info, read.rows, by_clock=self._log_was_quiet) for read in reads]
-        return [
-            plan for plan in map(self._plan, reads, known, self._changed(reads, known), strict=True) if plan.changes
-        ]
-
-    def _plan(self, read: Read, known: pa.BooleanArray, changed: pa.RecordBatch | None) -> Plan:
-        """That of one partition."""
-        info, rows = self._info, read.asked
-        written, conditions = [], []
-        if (new := filter_rows(rows, pc.invert(known))).num_rows:
-            written.append(_completed(info, new))
-            conditions.append(absence(info, written[0]))
-        if changed is not None:
-            written.append(changed)
-            old = key_batch(info, changed.select(list(info.key)))
-            conditions.append(TableCondition(ConditionKind.UNCHANGED, info, old, read.at))
-        changes = [TableChange(EntryKind.WRITE, info, batch) for batch in written]
-        return Plan(changes, conditions, written)
-
-    def _changed(self, reads: Sequence[Read], known: Sequence[pa.BooleanArray]) -> list[pa.RecordBatch | None]:
-        """What becomes of the `known` rows in each partition, for which others were given."""
-        if self._conflict.rows is None and not self._conflict.replaces:
-            return [None] * len(reads)
-        there = [*map(filter_rows, (read.rows for read in reads), known, strict=True)]
-        given = [*map(filter_rows, (read.asked for read in reads), known, strict=True)]
-        if self._conflict.rows is None:
-            found = [*zip(there, (pa.table(rows).select(self._columns).columns for rows in given), strict=True)]
+    def _changed(self, stored: pa.RecordBatch, given: pa.RecordBatch) -> pa.RecordBatch | None:
+        """What becomes of the `stored` rows, for which others were `given`."""
+        wanted = self._conflict.rows
+        if wanted is not None:
+            stored, values = judged(self._info, wanted, stored, self._judging, given)
+            values = with_defaults(self._info, self._columns, wanted, values)
+        elif self._conflict.replaces:
+            values = pa.table(given).select(self._columns).columns
         else:
-            found = [
-                (rows, with_defaults(self._info, self._columns, self._conflict.rows, new))
-                for rows, new in judged(self._info, self._conflict.rows, there, self._asking, given)
-            ]
-        return [with_values(self._info, rows, self._columns, new) if rows.num_rows else None for rows, new in found]
+            return None
+        if not stored.num_rows:
+            return None
+        self._asking.writes_back = True
+        return with_values(self._info, stored, self._columns, values)

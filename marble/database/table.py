@@ -7,12 +7,11 @@ Thread safety: every object here may be used from many threads at once.
 
 from __future__ import annotations
 
+import copy
 import math
 import time
-import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextvars import ContextVar
 from dataclasses import replace
 from datetime import date, datetime
 from decimal import Decimal
@@ -29,6 +28,7 @@ from marble.database.alteration import Wanted, alteration_of, left_to_do, not_ad
 from marble.database.arguments import (
     absence,
     dividing_values,
+    is_in_memory,
     key_batch,
     key_values,
     keys_for,
@@ -38,15 +38,17 @@ from marble.database.arguments import (
     sole_batch,
     without_uuids,
 )
+from marble.database.blocks import TransactionRoute, open_block, refuse_in_block, workspace_of
 from marble.database.changes import Changes
-from marble.database.entries import fits, parts, size_of
+from marble.database.entries import fits, gathered, parts
 from marble.database.exit_writes import note_pending
 from marble.database.history import Replay, at_entry
 from marble.database.partition_changes import PartitionChanges, begin_each, is_of_another, positions
 from marble.database.range_changes import begin_ranges
 from marble.database.ranges import key_range, within
 from marble.database.read_arguments import Consistency, check_consistency, check_count, check_scan
-from marble.database.window import WriteWindow, at_batch, commit, noted, nothing_done
+from marble.database.window import WriteWindow, at_batch, noted, nothing_done
+from marble.database.workspace import Workspace
 from marble.errors import InvariantError, MarbleError, UsageError
 from marble.model.batches import Batches, Unbroken, read_whole
 from marble.model.changes import ChangesRequest
@@ -55,7 +57,7 @@ from marble.model.metadata import annotate, with_metadata
 from marble.model.refusals import table_dropped, too_large
 from marble.model.requests import ScanRequest, TableChange, TableCondition
 from marble.model.schema import TableInfo, to_batches
-from marble.router.indexes import GroupIndexes, following, index_in
+from marble.router.indexes import GroupIndexes, index_in
 from marble.router.key_routing import FIRST, index_of
 from marble.router.partition_reads import CHOOSE
 from marble.router.partitions import TablePartitions
@@ -70,12 +72,12 @@ if TYPE_CHECKING:
 
     from marble.database.dataset import TableDataset
 
-in_transaction: Final[ContextVar[object]] = ContextVar("in_transaction", default=None)
-"""The router of the transaction whose block this is."""
-
 ROOMY_ENTRY_BYTES: Final = 128 * 1024
 """All batches that the native check accepts fit into an entry of this size. Where entries are smaller, rows are measured."""
 
+
+CONVERTED_BYTES_MAX: Final = 64 << 20
+"""Of rows that a `write` keeps between validating and sending them."""
 
 _PLAIN_VALUES: Final = frozenset({bytes, str, int, bool, datetime, date, Decimal, UUID})
 """Types of values that are a key by themselves, and of which a row may be found without Arrow."""
@@ -86,20 +88,14 @@ _NOT_IN_PYTHON: Final = (OverflowError, ValueError)
 """What PyArrow raises for a moment after the year 9999, or for nanoseconds without pandas."""
 
 
-def warn_beside(router: Router, method: str) -> None:
-    """Warn a caller that changes a table in the block of a transaction, as if the change were a part of that."""
-    if in_transaction.get() is router:
-        warnings.warn(
-            f"table.{method}() takes effect at once and by itself, not with the transaction around it: use t.{method}(table, ...)",
-            stacklevel=3,
-        )
-
-
 class Table:
     """A replicated table: rows of one Arrow schema, at most one for each value of the primary key."""
 
     _redefined = 0
-    """Grows when this process alters or drops a table: an open transaction then looks its names up anew."""
+    """Grows when this process alters or drops a table: an open transaction then looks its names up again."""
+
+    _work: Workspace | None = None
+    """The transaction that its calls belong to, on whichever thread."""
 
     def __init__(self, router: Router, info: TableInfo, route: Route | None = None) -> None:
         self._router = router
@@ -118,6 +114,26 @@ class Table:
         self.info = info
         self._route = route = route or self._router.route(info)
         self.plain = info, route.plain
+
+    def _workspace(self) -> Workspace | None:
+        """The transaction that a call belongs to."""
+        if self._work is not None and self._work.is_open:
+            return self._work
+        return None if open_block.get() is None else workspace_of(self._router)
+
+    def _within(self, work: Workspace | None) -> Table:
+        """This table for other threads that act for `work`, until that ends."""
+        if work is None:
+            return self
+        table = copy.copy(self)
+        table._work = work
+        return table
+
+    def _reader(self, validate: bool, at_index: int | None = None) -> Route | TransactionRoute:
+        """Past states are the same inside a transaction."""
+        if at_index is not None or (work := self._workspace()) is None:
+            return self._route
+        return TransactionRoute(work, self._route, self.whole, None if self._all is None else self._number, validate)
 
     @property
     def name(self) -> str:
@@ -177,8 +193,10 @@ class Table:
 
     def _marked(self, index: int) -> int:
         """`index`, which this table's own group gave, so that it says which that is: keys move, and tables are made anew."""
-        if self._all is None or not index or isinstance(index, GroupIndexes):
+        if isinstance(index, GroupIndexes):
             return index
+        if self._all is None or not index:
+            return int(index)
         return GroupIndexes.of({self._all.group(self._number): index})
 
     def _own_index(self, index: int | None, what: str) -> int | None:
@@ -255,6 +273,7 @@ class Table:
         """
         if self._all is not None:
             raise UsageError(f"all partitions of table {self.name!r} have the same columns: alter the whole table")
+        refuse_in_block(self._router, "Table.alter")
         Table._redefined += 1
         wanted = Wanted(add, drop, rename, widen, default)
         present, replay = self._present(), self._replay
@@ -286,8 +305,8 @@ class Table:
 
         In a table with merge operators a row is merged into the one with the same key, and equal keys of a batch in order.
 
-        Each batch goes into one entry of the log: it takes effect as a whole, after the batches before it. One that is larger than
-        ``max_entry_size``, as that of a large DataFrame, becomes several, and so is not atomic, and nor is a stream as a whole.
+        A write that merges or has `if_absent` is a transaction. Other writes are safe to repeat, and take effect batch by batch in each
+        partition. Data in memory is validated whole before any of it is sent. In a transaction block, the write belongs to the block.
 
         Parameters
         ----------
@@ -297,12 +316,12 @@ class Table:
             column's name is that column. Or a dict by column name, or a list of dicts or named tuples; a column that a row lacks
             gets its default, or null.
         if_absent
-            Write a batch only if there is no row yet with any of its keys.
+            Write only if there is no row yet with any of the keys.
 
         Returns
         -------
         int
-            The index at which the last batch is committed, durable on a majority, and readable; 0 if `data` has no rows. Others may
+            The index at which the last batch is committed, durable on a majority, and readable; 0 without rows or in a block. Others may
             have written rows of earlier batches before that, which ``unchanged_since`` does not see. Small writes of other rows that
             are under way meanwhile may get the same index.
 
@@ -316,12 +335,13 @@ class Table:
             That batch may or may not have been written. Writing it again is harmless unless someone else wrote the
             same keys in between, or the table has merge operators.
         ConditionError
-            With `if_absent`: there is such a row, and nothing of that batch was written.
+            With `if_absent`: there is such a row, and nothing was written.
 
-        Whatever the error, batches before the one named are written, and some after it may be.
+        If a note on the error names a batch, those before it are written, and some after it may be.
         """
-        if in_transaction.get() is not None:
-            warn_beside(self._router, "write")
+        if (self._work is not None or open_block.get() is not None) and (work := self._workspace()) is not None:
+            self._write_in(work, data, if_absent)
+            return 0
         if if_absent:
             return self._marked(self._write_stream(data, if_absent))
         route = self._route
@@ -356,40 +376,75 @@ class Table:
             )
         return rows
 
+    def _write_in(
+        self, work: Workspace, data: object, if_absent: bool, before_each: Callable[[], object] = lambda: None
+    ) -> None:
+        """Add a write to a transaction."""
+        route, table = self._route, self.whole
+        work.join(table)
+        rows = route.plain.rows_of(data) if isinstance(data, dict | list) and self._divider is None else None
+        batches = self._owned(route, data, before_each) if rows is None else [rows]
+        changes = (TableChange(_WRITE, table, each) for each in batches)
+        work.add(changes, route, if_absent=if_absent)
+
+    def _owned(self, route: Route, data: object, before_each: Callable[[], object]) -> Iterator[pa.RecordBatch]:
+        """The rows of `data` as they are to be written, in memory that the caller cannot change."""
+        info, bytes_max = route.table, self._router.entry_bytes_max
+        pieces = (
+            part for batch in to_batches(rows_for(info, data)) if batch.num_rows for part in parts(batch, bytes_max)
+        )
+        for rows in gathered((self._rows(info, copied(piece)) for piece in pieces), bytes_max):
+            before_each()
+            yield rows
+
     def _write_stream(
         self, data: object, if_absent: bool = False, before_each: Callable[[], object] = lambda: None
     ) -> int:
         """As `write`, of many batches or large ones. An error that `before_each` raises before one is sent ends it there."""
-        if if_absent:
-            return self._write_if_absent(data, before_each)
-        route, bytes_max = self._route, self._router.entry_bytes_max
-        info = route.table
+        route = self._route
+        if if_absent or route.table.options.merge:
+            work = Workspace(self._router)
+            try:
+                self._write_in(work, data, if_absent, before_each)
+                return work.run() or 0
+            finally:
+                work.close()
+        given = rows_for(route.table, data)
+        if is_in_memory(given):
+            return self._write_pieces(route, self._validated(route, given), before_each)
+        # A stream may reuse its memory for the next batch while this one is in flight.
+        return self._write_pieces(route, self._pieces(route, map(copied, to_batches(given))), before_each)
+
+    def _write_pieces(
+        self, route: Route, pieces: Iterable[tuple[pa.RecordBatch, bool]], before_each: Callable[[], object]
+    ) -> int:
         with WriteWindow(self.name, before_each) as window:
-            given = rows_for(info, data)
-            # A stream may reuse its memory for the next batch while this one is in flight.
-            for batch in (
-                to_batches(given) if isinstance(given, pa.Table | pa.RecordBatch) else map(copied, to_batches(given))
-            ):
-                # Cut first, so that not all of a large one is there twice; then its rows may take more than they did.
-                for part in parts(batch, bytes_max) if batch.num_rows else ():
-                    window.is_cut = window.is_cut or part.num_rows < batch.num_rows
-                    for rows in parts(self._rows(info, part), bytes_max):
-                        self._submit(window, route, _WRITE, rows)
+            for rows, is_cut in pieces:
+                window.is_cut |= is_cut
+                self._submit(window, route, _WRITE, rows)
             return window.finish()
 
-    def _write_if_absent(self, data: object, before_each: Callable[[], object]) -> int:
-        index, (info, plain), bytes_max = 0, self.plain, self._router.entry_bytes_max
-        batches = (each for each in to_batches(rows_for(info, data, plain)) if each.num_rows)
-        fitting = (self._rows(info, part) for each in batches for part in parts(each, bytes_max))
-        # The keys are in the entry once more.
-        cut = (rows for each in fitting for rows in parts(each, bytes_max, size_of(each.select(list(info.key)))))
-        for number, rows in enumerate(cut, 1):
-            before_each()
-            try:
-                index = following(index, commit(self._router, *self._if_absent(info, rows)))
-            except MarbleError as error:
-                raise noted(error, at_batch(number, self.name)) from error.__cause__
-        return index
+    def _pieces(self, route: Route, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[pa.RecordBatch, bool]]:
+        """The rows of `batches` as they are to be written, an entry at a time; and whether they are cut out of a batch."""
+        bytes_max = self._router.entry_bytes_max
+        for batch in batches:
+            # Cut first, so that not all of a large one is there twice; then its rows may take more than they did.
+            for part in parts(batch, bytes_max) if batch.num_rows else ():
+                for rows in parts(self._rows(route.table, part), bytes_max):
+                    yield rows, rows.num_rows < batch.num_rows
+
+    def _validated(self, route: Route, data: object) -> Iterable[tuple[pa.RecordBatch, bool]]:
+        """`_pieces` of data in memory, once all are known to be valid. If converted ones take much memory, they are converted twice."""
+        batches = [*to_batches(data)]
+        pool, pieces = pa.default_memory_pool(), list[tuple[pa.RecordBatch, bool]]()
+        limit, is_kept = pool.bytes_allocated() + CONVERTED_BYTES_MAX, True
+        for piece in self._pieces(route, batches):
+            self._check_size(route, piece[0])
+            is_kept = is_kept and pool.bytes_allocated() <= limit
+            pieces.append(piece)
+            if not is_kept:
+                pieces.clear()
+        return pieces if is_kept else self._pieces(route, batches)
 
     def _if_absent(self, info: TableInfo, rows: pa.RecordBatch) -> tuple[list[TableChange], list[TableCondition]]:
         table = self._all or info
@@ -400,13 +455,16 @@ class Table:
         window.add(self._router.submit(self._change_of(route, kind, batch)), nbytes, batch.num_rows)
 
     def _change_of(self, route: Route, kind: EntryKind, batch: pa.RecordBatch) -> Pending:
-        """Raises UsageError at once if `batch` is too large. In a table with partitions, each may get an entry's worth."""
+        self._check_size(route, batch)
+        return route.change_rows(kind, batch)
+
+    def _check_size(self, route: Route, batch: pa.RecordBatch) -> None:
+        """Raise UsageError if `batch` is too large. In a table with partitions, each may get an entry's worth."""
         limit = self._router.entry_bytes_max
         if not fits(batch, limit):
             for part in route.divide(batch):
                 if (nbytes := pa.ipc.get_record_batch_size(part)) > limit:
                     raise too_large(nbytes, limit)
-        return route.change_rows(kind, batch)
 
     def write_async(self, data: object) -> Future[int]:
         """Upsert the rows of `data`, all of them at one index, without waiting for it.
@@ -432,6 +490,8 @@ class Table:
         LimitError
             If too many earlier writes have had no answer for the time of a call.
         """
+        if open_block.get() is not None:
+            refuse_in_block(self._router, "Table.write_async", "use write, which does not wait inside a block")
         if (change := self._write_of(data)) is None:
             return nothing_done()
         future = self._router.submit(change)
@@ -458,10 +518,17 @@ class Table:
         Returns
         -------
         int
-            The index at which the deletion is committed, durable on a majority, and visible; 0 if there are no keys.
+            The index at which the deletion is committed, durable on a majority, and visible; 0 without keys or in a block.
         """
-        warn_beside(self._router, "delete")
+        if (work := self._workspace()) is not None:
+            self._delete_in(work, keys)
+            return 0
         return self._delete(keys)
+
+    def _delete_in(self, work: Workspace, keys: object) -> None:
+        batch = copied(self._keys(keys))
+        work.join(self.whole)
+        work.add([TableChange(EntryKind.DELETE, self.whole, batch)] if batch.num_rows else (), self._route)
 
     def _delete(self, keys: object, before_each: Callable[[], object] = lambda: None) -> int:
         """`before_each`: as for `_write_stream`."""
@@ -495,8 +562,11 @@ class Table:
         int
             The index at which the deletion is committed, durable on a majority, and visible.
         """
-        warn_beside(self._router, "delete_range")
-        return commit(self._router, [self._deletion(prefix, between)])
+        deletion = self._deletion(prefix, between)
+        if (work := self._workspace()) is not None:
+            work.add([replace(deletion, apart=False)])
+            return 0
+        return self._router.run(self._router.change([deletion]))
 
     def _deletion(self, prefix: object, between: object) -> TableChange:
         change = delete_range(self.whole, prefix, between)
@@ -522,6 +592,7 @@ class Table:
         consistency: Consistency = "linearizable",
         at_index: int | None = None,
         with_index: Literal[False] = False,
+        validate: bool = True,
     ) -> dict[str, Any] | None: ...
     @overload
     def get(
@@ -531,6 +602,7 @@ class Table:
         consistency: Consistency = "linearizable",
         at_index: int | None = None,
         with_index: Literal[True],
+        validate: bool = True,
     ) -> tuple[dict[str, Any] | None, int]: ...
     def get(
         self,
@@ -539,6 +611,7 @@ class Table:
         consistency: Consistency = "linearizable",
         at_index: int | None = None,
         with_index: bool = False,
+        validate: bool = True,
     ) -> Any:
         """The row with this key, or None.
 
@@ -552,9 +625,14 @@ class Table:
             As for `scan`.
         with_index
             Return a pair: the row, and the index of the state that was read, for ``unchanged_since`` of `Transaction.require`.
+        validate
+            As for `scan`.
         """
         # Written for speed: the look-up itself takes less time than what stands around it.
-        route, begun = self._route, time.monotonic()
+        route: Route | TransactionRoute = self._route
+        begun = time.monotonic()
+        if self._work is not None or open_block.get() is not None:
+            route = self._reader(validate, at_index)
         if at_index is None and not with_index:
             values: tuple[object, ...] | None = None
             if type(key) is tuple:
@@ -574,13 +652,12 @@ class Table:
                 if row is not False:
                     return row
         at_index = self._own_index(at_index, "at_index")
-        keys, index = self._keys([key]), 0
-        timeout_s = self._router.timeout_s
+        keys, timeout_s = self._keys([key]), self._router.timeout_s
         with deadlines.within(math.inf if timeout_s is None else begun + timeout_s - time.monotonic()):
-            if with_index:
-                rows, index = route.get_many_indexed(keys, check_consistency(consistency), at_index)
+            if with_index and isinstance(route, TransactionRoute):
+                rows, index = route.get_many_with_index(keys, check_consistency(consistency))
             else:
-                rows = route.get_many(keys, check_consistency(consistency), at_index)
+                rows, index = route.get_many(keys, check_consistency(consistency), at_index)
         return (self._row_in(rows), self._marked(index)) if with_index else self._row_in(rows)
 
     def _row_in(self, rows: pa.RecordBatch) -> dict[str, Any] | None:
@@ -596,9 +673,14 @@ class Table:
         return None if found[self.key[0]] is None else found
 
     def get_many(
-        self, keys: object, *, consistency: Consistency = "linearizable", at_index: int | None = None
+        self,
+        keys: object,
+        *,
+        consistency: Consistency = "linearizable",
+        at_index: int | None = None,
+        validate: bool = True,
     ) -> pa.RecordBatch:
-        """The rows with these keys, all of one state of the table.
+        """The rows with these keys, all of one snapshot.
 
         Parameters
         ----------
@@ -607,7 +689,7 @@ class Table:
             ``__arrow_c_array__``) with exactly the key columns.
         consistency
             See `Consistency`.
-        at_index
+        at_index, validate
             As for `scan`.
 
         Returns
@@ -622,7 +704,7 @@ class Table:
         if wanted.num_rows == 0:
             rows = pa.RecordBatch.from_pylist([], self.info.lookup_schema)
         else:
-            rows = self._route.get_many(wanted, consistency, at_index)
+            rows, _ = self._reader(validate, at_index).get_many(wanted, consistency, at_index)
         return annotate(rows, self.info.options.metadata)
 
     def scan(
@@ -637,8 +719,9 @@ class Table:
         at_index: int | None = None,
         at: Literal["now"] | None = None,
         consistency: Consistency = "linearizable",
+        validate: bool = True,
     ) -> Scan:
-        """Rows in key order, as something that any Arrow tool can read.
+        """Rows of one snapshot in key order, as something that any Arrow tool can read.
 
         Parameters
         ----------
@@ -661,9 +744,12 @@ class Table:
             The state after this entry of the log: an index that a write returned. Only as far back as the database keeps
             old states (``retention``). None: the present state.
         at
-            ``"now"``: all partitions of the table at one moment, as far as the nodes' clocks agree. None: each at its own.
+            ``"now"``: also order writes to different partitions that are no transaction, as far as the nodes' clocks agree.
         consistency
             See `Consistency`.
+        validate
+            In a transaction block, a read sees the block's changes, and the commit fails if another writer has changed what it
+            read. False: the commit does not check this read.
 
         Raises
         ------
@@ -694,7 +780,8 @@ class Table:
             moment=CHOOSE if check_moment(at, at_index) and info.partitioning is not None else None,
         )
         route = self._route if info is self.info else self._route.as_of(info)
-        return Scan(route, schema, request, self._router.timeout_s is not None, self._marked)
+        reader = None if at_index is not None else partial(self._within(self._workspace())._reader, validate)
+        return Scan(route, schema, request, self._router.timeout_s is not None, self._marked, reader)
 
     def _as_at(self, index: int | None) -> TableInfo:
         """The table with the columns that a read of that state has."""
@@ -796,6 +883,7 @@ class Table:
         at_index: int | None = None,
         consistency: Consistency = "linearizable",
         dictionary_columns: Sequence[str] = (),
+        validate: bool = True,
     ) -> TableDataset:
         """The table as a `pyarrow.dataset.Dataset`, which DuckDB, DataFusion and others query without reading all of it.
 
@@ -805,8 +893,8 @@ class Table:
 
         Parameters
         ----------
-        at_index, consistency
-            As for `scan`.
+        at_index, consistency, validate
+            As for `scan`. A dataset belongs to the transaction block in which it was made.
         dictionary_columns
             Columns of texts to give as Arrow dictionaries, as pyarrow's Parquet reader does. Where few values occur often, DuckDB groups by
             them in about a third of the time. A dictionary may have texts that no row has.
@@ -815,9 +903,10 @@ class Table:
 
         at_index = self._own_index(at_index, "at_index")
         check_consistency(consistency)
+        table = self._within(self._workspace())
 
         def scan(columns: Sequence[str] | None, filter: pc.Expression | None) -> Scan:  # noqa: A002
-            scan = self.scan(columns, filter, at_index=at_index, consistency=consistency)
+            scan = table.scan(columns, filter, at_index=at_index, consistency=consistency, validate=validate)
             scan._accept_dictionaries(dictionary_columns)
             return scan
 
@@ -826,14 +915,18 @@ class Table:
             schema = self.scan(limit=0, at_index=at_index, consistency=consistency).to_table().schema
         return TableDataset(self.name, schema, scan, dictionary_columns)
 
-    def count_rows(self, *, consistency: Consistency = "linearizable") -> int:
-        """How many rows the table has."""
+    def count_rows(self, *, consistency: Consistency = "linearizable", validate: bool = True) -> int:
+        """How many rows the table has. The arguments are those of `scan`."""
         known = self._known_count(consistency)
-        return self.scan([self.key[0]], consistency=consistency).count_rows() if known is None else known
+        return (
+            self.scan([self.key[0]], consistency=consistency, validate=validate).count_rows()
+            if known is None
+            else known
+        )
 
     def _known_count(self, consistency: Consistency) -> int | None:
         """None: the rows are to be counted."""
-        return self._route.count_rows(check_consistency(consistency))
+        return self._reader(True).count_rows(check_consistency(consistency))
 
 
 def delete_range(table: TableInfo, prefix: object, between: object) -> TableChange:
@@ -871,9 +964,12 @@ class Scan:
         request: ScanRequest,
         may_break: bool,
         marked: Callable[[int], int] = lambda index: index,
+        reader: Callable[[], Route | TransactionRoute] | None = None,
     ) -> None:
         self._marked = marked
         self._route = route
+        self._reader = reader
+        """Gives the route for one use, which may belong to a transaction."""
         self._may_break = may_break
         """Whether other nodes take part."""
         self._table = table = route.table
@@ -907,7 +1003,8 @@ class Scan:
         self.index = batches.index and self._marked(batches.index)
 
     def _batches(self, request: ScanRequest) -> Batches:
-        return self._route.scan(request)
+        route = None if self._reader is None else self._reader()
+        return (route if isinstance(route, TransactionRoute) else self._route).scan(request)
 
     def _read[T](self, use: Callable[[Batches], T], request: ScanRequest | None = None) -> T:
         """What `use` makes of all rows."""
@@ -934,6 +1031,11 @@ class Scan:
             yield from self._begin()
 
         return Unbroken(begin_with_the_first())
+
+    def _reader_now(self) -> Callable[[], Route | TransactionRoute]:
+        """What a use by this thread or task reads, for another thread that does it."""
+        route = self._route if self._reader is None else self._reader()
+        return lambda: route
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         """Begin to read through the Arrow PyCapsule protocol, as DuckDB, polars and others do."""

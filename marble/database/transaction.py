@@ -1,36 +1,56 @@
-"""Several changes that take effect together.
-
-Rule 1: nothing is sent before the block ends, and then all of it as one entry of the log; after an error in the block,
-nothing is.
-"""
+"""Transactions as a user sees them."""
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from functools import partial
 from types import TracebackType
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from marble._core.router import Pending
-from marble._core.rows import KeyCodec, PlainTable, begin_alike, copied
+from marble._core.rows import begin_alike
 from marble._core.threads import mended_by
-from marble.database.arguments import (
-    absence,
-    addition,
-    conditions_of,
-    keys_for,
-    own_rows,
-    row_batch,
-)
-from marble.database.entries import fits
+from marble.database.arguments import addition, conditions_of
+from marble.database.blocks import Block, caller, open_block, workspace_of
+from marble.database.exit_writes import note_pending
 from marble.database.lease import Lease, holding
-from marble.database.table import Table, delete_range, in_transaction
-from marble.database.window import told
-from marble.errors import ConditionError, UsageError
+from marble.database.table import Scan, Table
+from marble.database.workspace import Workspace
+from marble.errors import MarbleError, UsageError
 from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
-from marble.model.schema import TableInfo, check_table_name
+from marble.model.schema import check_table_name
 from marble.router.router import Router
-from marble.types import EntryKind
+
+type Sql = Callable[[Workspace, str, Sequence[object] | Mapping[str, object] | None, bool], pa.Table]
+
+
+class Pipelines:
+    """Of each thread or task, the transaction with ``wait=False`` that is pending, or whose failure it has not been told."""
+
+    def __init__(self) -> None:
+        self._last: weakref.WeakKeyDictionary[object, Workspace] = weakref.WeakKeyDictionary()
+
+    def last(self) -> Workspace | None:
+        return self._last.get(caller()) if self._last else None
+
+    def add(self, work: Workspace, commit: Pending) -> None:
+        owner = caller()
+        self._last[owner] = work
+        commit.then(partial(self._committed, weakref.ref(owner), work))
+
+    def forget(self, work: Workspace | None) -> None:
+        """The caller knows how `work` has ended."""
+        if work is not None and self.last() is work:
+            self._last.pop(caller(), None)
+
+    def _committed(self, reference: weakref.ref[object], work: Workspace, commit: Pending) -> None:
+        if commit.error is None and (owner := reference()) is not None and self._last.get(owner) is work:
+            self._last.pop(owner, None)
 
 
 def _demands_row(condition: TableCondition, change: TableChange) -> bool:
@@ -40,16 +60,13 @@ def _demands_row(condition: TableCondition, change: TableChange) -> bool:
     return condition.batch.num_rows == 1 and begin_alike(condition.batch, change.batch, len(change.table.key))
 
 
-def _encoded_keys(change: TableChange) -> list[bytes]:
-    assert change.batch is not None
-    return KeyCodec(change.table.key_schema).encode(change.batch.select(list(change.table.key))).to_pylist()
-
-
 class Transaction:
-    """Collects changes of any tables; leaving the ``with`` block makes them, in order, at one index, or none of them.
+    """A serializable transaction over any tables. Leaving its ``with`` block commits it; after an error in the block nothing is written.
 
-    Rows and keys are copied when they are given. Tables are given as `Table` or by name. Either all are replicated or none is. It is
-    not for reading: what it will write cannot be seen before. Not thread-safe.
+    Calls on tables and ``db.sql`` by the block's thread belong to it, as its own methods do. Reads see its changes. If another writer
+    changes what it has read, leaving the block raises `ConditionError`; `Database.transact` retries then.
+
+    Rows and keys are copied when they are given. Tables are given as `Table` or by name. Either all are replicated or none is.
 
     Attributes
     ----------
@@ -57,21 +74,52 @@ class Transaction:
         The index at which all is committed, durable on a majority, and visible; None before, and if there was nothing to do.
     """
 
-    def __init__(self, router: Router, find: Callable[[str], Table]) -> None:
+    def __init__(
+        self, router: Router, find: Callable[[str], Table], sql: Sql, pipelines: Pipelines, *, wait: bool = True
+    ) -> None:
         self._router = router
         self._find = find
-        self._operations: list[TableChange] | None = None
-        self._conditions: list[TableCondition] = []
-        self._numbers: list[int | None] = []
-        """Of each of them, as `ConditionError.condition` has it."""
-        self._required = 0
-        self.index: int | None = None
-        self._around: object = None
-        self._latest: Table | None = None
-        """The table that was named last."""
+        self._sql = sql
+        self._pipelines = pipelines
+        self._waits = wait
+        self._work: Workspace | None = None
+        self._previous: Workspace | None = None
+        self._around: Block | None = None
         self._found: dict[tuple[str, int], Table] = {}
-        self._written: dict[int, tuple[int, set[bytes]]] = {}
-        """By tables that are added to: how many changes have been looked at, and the keys that these write."""
+        self.index: int | None = None
+
+    def get(self, table: Table | str, key: object, *, validate: bool = True) -> dict[str, Any] | None:
+        """The row with this key, or None, as `Table.get` gives it inside the block."""
+        return self._table(table)._within(self._open).get(key, validate=validate)
+
+    def get_many(self, table: Table | str, keys: object, *, validate: bool = True) -> pa.RecordBatch:
+        """The rows with these keys, as `Table.get_many` gives them inside the block."""
+        return self._table(table)._within(self._open).get_many(keys, validate=validate)
+
+    def scan(
+        self,
+        table: Table | str,
+        columns: Sequence[str] | None = None,
+        filter: pc.Expression | None = None,  # noqa: A002
+        *,
+        prefix: object = None,
+        between: object = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        validate: bool = True,
+    ) -> Scan:
+        """Rows in key order, as `Table.scan` gives them. Read them before the block ends."""
+        return (
+            self._table(table)
+            ._within(self._open)
+            .scan(columns, filter, prefix=prefix, between=between, reverse=reverse, limit=limit, validate=validate)
+        )
+
+    def sql(
+        self, query: str, parameters: Sequence[object] | Mapping[str, object] | None = None, *, validate: bool = True
+    ) -> pa.Table:
+        """Run one statement, as `Database.sql` does inside the block."""
+        return self._sql(self._open, query, parameters, validate)
 
     def require(
         self,
@@ -95,7 +143,7 @@ class Transaction:
 
         ``t.require(lease)`` demands that a lease (`Database.lease`) is still held by whom got it.
 
-        All conditions are judged together, before the first change, on the state that the transaction finds at its index. If one does not
+        Conditions are checked at the commit, each after the changes that come before it in the block. If one does not
         hold, leaving the block raises `ConditionError`, and nothing is written. A transaction may have conditions alone.
 
         Parameters
@@ -111,7 +159,7 @@ class Transaction:
             Columns, and the smallest or the largest values that they may have: a dict, as for `equals`. Null and NaN are neither large nor
             small enough.
         unchanged_since
-            No entry of the log after this index may have written the row: one that a write has returned, or a read with
+            No other transaction after this index may have written the row: one that a write has returned, or a read with
             ``with_index``.
 
         Raises
@@ -128,42 +176,24 @@ class Transaction:
                 raise UsageError(f"lease {table.name!r}: a lease is required as it is, without a key or values")
             conditions = [holding(table)]
         else:
-            info, plain = self._table(table)
-            if unchanged_since is not None and self._latest is not None:
-                unchanged_since = self._latest._index_in_whole(unchanged_since)
+            found = self._table(table)
+            if unchanged_since is not None:
+                unchanged_since = found._index_in_whole(unchanged_since)
             conditions = conditions_of(
-                info,
+                found.whole,
                 key,
-                plain,
+                found.plain[1],
                 absent=absent,
                 equals=equals,
                 at_least=at_least,
                 at_most=at_most,
                 unchanged_since=unchanged_since,
             )
-        self._require(conditions)
-
-    def _require(self, conditions: Sequence[TableCondition]) -> None:
-        """Demand what is one condition to the caller."""
-        for condition in conditions:
-            self._check(condition.table)
-            self._conditions.append(condition)
-            self._numbers.append(self._required)
-        self._required += 1
+        self._open.add(conditions)
 
     def write(self, table: Table | str, data: object, *, if_absent: bool = False) -> None:
-        """Upsert rows, as `Table.write` does; several batches are joined into one."""
-        info, plain = self._table(table)
-        batch = own_rows(info, plain, data)
-        rows = plain.rows_of(batch)
-        if rows is None:
-            if not batch.num_rows:
-                self._check(info)
-                return
-            rows = row_batch(info, batch)
-        if if_absent:
-            self._require([absence(info, rows)])
-        self._add(TableChange(EntryKind.WRITE, info, rows))
+        """Upsert rows, as `Table.write` does."""
+        self._table(table)._write_in(self._open, data, if_absent)
 
     def add(self, table: Table | str, key: object, numbers: Mapping[str, object]) -> None:
         """Add to numbers of the row with this key, as it is when the transaction takes effect; nobody needs to read it before.
@@ -182,48 +212,48 @@ class Transaction:
         numbers
             What is added, by columns: those of integers, float32, float64 and decimals. In a table with merge operators `write` does it.
         """
-        info, plain = self._table(table)
-        change = addition(info, key, numbers, plain)
-        before = self._check(info)
-        is_demanded = bool(self._conditions) and _demands_row(self._conditions[-1], change)
-        if not is_demanded and not self._has_written(before, change):
-            self._conditions += conditions_of(info, key, plain)
-            self._numbers.append(None)
-        self._add(change)
-
-    def _has_written(self, before: Sequence[TableChange], change: TableChange) -> bool:
-        """Whether a change `before` makes the row that `change` adds to: a condition would not see it."""
-        table = change.table
-        seen, keys = self._written.get(table.origin) or (0, set())
-        for each in before[seen:]:
-            if each.kind is EntryKind.WRITE and each.table.origin == table.origin:
-                keys.update(_encoded_keys(each))
-        self._written[table.origin] = len(before), keys
-        return bool(keys) and _encoded_keys(change)[0] in keys
+        found, work = self._table(table), self._open
+        info, plain = found.whole, found.plain[1]
+        change, last = addition(info, key, numbers, plain), work.last_condition
+        conditions = () if last is not None and _demands_row(last, change) else conditions_of(info, key, plain)
+        work.add([*conditions, change], is_numbered=False)
 
     def delete(self, table: Table | str, keys: object) -> None:
         """Delete rows by their keys, as `Table.delete` does."""
-        info, plain = self._table(table)
-        batch = copied(keys_for(info, plain, keys))
-        if batch.num_rows:
-            self._add(TableChange(EntryKind.DELETE, info, batch))
-        else:
-            self._check(info)
+        self._table(table)._delete_in(self._open, keys)
 
     def delete_range(self, table: Table | str, *, prefix: object = None, between: object = None) -> None:
         """Delete a range of keys, as `Table.delete_range` does."""
-        change = delete_range(self._table(table)[0], prefix, between)
-        if isinstance(table, Table) and table._all is not None:
-            change = replace(change, partition=table._number)
-        self._add(change)
+        self._table(table)._within(self._open).delete_range(prefix=prefix, between=between)
 
-    def _table(self, table: Table | str) -> tuple[TableInfo, PlainTable]:
+    def result(self) -> int | None:
+        """Wait for the commit of a block with ``wait=False``. Returns `index`, or raises what leaving the block would have."""
+        if self._work is None or self._work.is_open:
+            raise UsageError("a transaction has a result after its block: call result() there")
+        try:
+            self.index = self._work.result()
+        except MarbleError:
+            self._pipelines.forget(self._work)
+            raise
+        return self.index
+
+    @property
+    def _open(self) -> Workspace:
+        if self._work is None or not self._work.is_open:
+            raise UsageError("a transaction is used inside of its block: with db.transaction() as t: ...")
+        return self._work
+
+    def _table(self, table: Table | str) -> Table:
         if not isinstance(table, Table):
-            table = self._named(table)
-        elif table._router is not self._router:
-            table._check_in(self._router, self._named)
-        self._latest = table
-        return table.plain if table._all is None else (table._all, table.plain[1])
+            return self._named(table)
+        if table._router is not self._router:
+            return self._own(table._check_in(self._router, self._named))
+        return table
+
+    def _own(self, table: Table) -> Table:
+        """`table`, which another connection to this database has opened, as this one has it."""
+        whole = Table(self._router, table.whole)
+        return whole if table._all is None else whole.partition(table._number)
 
     def _named(self, name: str) -> Table:
         known = check_table_name(name), Table._redefined
@@ -231,34 +261,51 @@ class Transaction:
             self._found[known] = self._find(name)
         return self._found[known]
 
-    def _add(self, operation: TableChange) -> None:
-        self._check(operation.table).append(operation)
-
-    def _check(self, table: TableInfo) -> list[TableChange]:
-        """The changes so far, if `table` may take part in this."""
-        if self._operations is None:
-            raise UsageError("a transaction takes changes inside of its block: with db.transaction() as t: ...")
-        known = self._conditions or self._operations
-        if known and known[0].table.local != table.local:
-            raise UsageError(f"table {table.name!r}: replicated tables and local ones cannot change in one transaction")
-        return self._operations
-
-    def _leave(self) -> None:
-        """The block is over."""
-        in_transaction.set(self._around)
-
-    def __enter__(self) -> Transaction:
-        if self._operations is not None or self.index is not None:
+    def _begin(self, work: Workspace | None = None) -> Workspace:
+        """Open the block, with `work` or a new workspace."""
+        if self._work is not None and (self._work.is_open or self.index is not None or not self._waits):
             raise UsageError("a transaction is used once: begin another one")
-        # Nothing stays of an attempt before, which has failed.
-        self._operations, self._conditions, self._numbers, self._required = [], [], [], 0
-        self._found, self._written = {}, {}
-        self._around = in_transaction.get()
+        self._around = open_block.get()
+        if self._around is not None and workspace_of(self._router) is not None:
+            raise UsageError(
+                "transactions cannot be nested, and one is open in this thread or task: use that one, or end its block first"
+            )
+        self._work = work = work or Workspace(self._router, self._pipelines.last())
+        self._previous, self._found = work.previous, {}
         try:
-            in_transaction.set(self._router)
+            open_block.set(Block(work, caller(), self._around))
         except BaseException:
             self._leave()
             raise
+        return work
+
+    def _leave(self) -> None:
+        """The block is over."""
+        open_block.set(self._around)
+        if self._work is not None:
+            self._work.is_open = False
+
+    def _end(self, work: Workspace, error: BaseException | None) -> None:
+        """Nothing more is done for the block, which `error` leaves."""
+        work.close()
+        previous, self._previous = self._previous, None
+        # An error of the block itself does not tell the caller that the previous transaction has failed.
+        if previous is not None and (work.previous is None or error is work.previous_error is not None):
+            self._pipelines.forget(previous)
+
+    def _submitted(self, work: Workspace, commit: Pending) -> None:
+        """`commit` has been started, and nothing waits for it."""
+
+        def note_index(_: Pending) -> None:
+            if commit.error is None:
+                self.index = commit.result()
+
+        note_pending(commit)
+        commit.then(note_index)
+        self._pipelines.add(work, commit)
+
+    def __enter__(self) -> Transaction:
+        self._begin()
         return self
 
     @mended_by(_leave)
@@ -266,29 +313,16 @@ class Transaction:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._leave()
-        operations, self._operations = self._operations, None
-        if error is None and (self._conditions or operations):
-            try:
-                self.index = self._router.run(self._change(operations or []))
-            except ConditionError as failed:
-                raise self._explained(failed) from None
-
-    def _change(self, changes: Sequence[TableChange]) -> Pending:
-        """What the block has collected. A single write or delete in one group is an entry that others may share."""
-        table = self._latest
-        if len(changes) == 1 and not self._conditions and table is not None and table.info is changes[0].table:
-            [change] = changes
-            if (
-                change.kind in (EntryKind.WRITE, EntryKind.DELETE)
-                and not table.partitions
-                and fits(change.batch, self._router.entry_bytes_max)
-            ):
-                return table._route.change_rows(change.kind, change.batch)
-        return self._router.change(changes, self._conditions)
-
-    def _explained(self, failed: ConditionError) -> Exception:
-        """`failed` with its table and key, counting conditions as the caller does."""
-        error = told(failed, self._conditions)
-        if isinstance(error, ConditionError):
-            error.condition = self._numbers[error.condition or 0]
-        return error
+        if (work := self._work) is None:
+            return
+        try:
+            if error is None and self._waits:
+                self.index = work.run()
+            elif error is None and (commit := work.finish(is_shared=False)) is not None:
+                self._router.submit(commit)
+                self._submitted(work, commit)
+        except BaseException as failure:
+            error = failure
+            raise
+        finally:
+            self._end(work, error)

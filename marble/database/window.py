@@ -11,9 +11,9 @@ from typing import Final
 
 from marble.errors import ConditionError, MarbleError, OutcomeUnknownError
 from marble.model.conditions import explained
-from marble.model.requests import TableChange, TableCondition
+from marble.model.requests import TableCondition
 from marble.router.indexes import following
-from marble.router.router import EMBEDDED_TIMEOUT_S, Router
+from marble.router.router import EMBEDDED_TIMEOUT_S
 
 WRITES_IN_FLIGHT_MAX: Final = 64
 """Batches of one stream that wait for their acknowledgement. More would not fill a sync any better."""
@@ -37,14 +37,6 @@ def outcome[T](future: Future[T], timeout_s: float = EMBEDDED_TIMEOUT_S) -> T:
         return future.result(timeout_s)
     except TimeoutError:
         raise undecided(timeout_s) from None
-
-
-def commit(router: Router, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> int:
-    """Make `changes` at one log index, and return it. A failed condition names its table and key."""
-    try:
-        return router.run(router.change(changes, conditions))
-    except ConditionError as error:
-        raise told(error, conditions) from None
 
 
 def told(error: ConditionError, conditions: Sequence[TableCondition]) -> MarbleError:

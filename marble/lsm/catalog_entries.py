@@ -44,15 +44,12 @@ class CatalogEntries:
     ----------
     begins_closed
         Whether a new table serves no keys until it is given a range.
-    files_changed
-        Whether tables with files came or went, or got other indexes, since the caller last cleared this flag.
     """
 
     def __init__(
         self, working: WorkingState, lease_lines: LeaseLines, on_command: Callable[[int, bytes], None] | None
     ) -> None:
         self.begins_closed = False
-        self.files_changed = False
         self._working = working
         self._applier = working.applier
         self._lease_lines = lease_lines
@@ -205,7 +202,7 @@ class CatalogEntries:
         self._working.catalog = catalog
         with self._working.lock:
             self._working.remove_tree(info.id)
-        self.files_changed = True
+        self._working.files_changed = True
         return info.id
 
     def _alter_table(self, index: int, table: int, data: pa.Buffer) -> int:
@@ -281,7 +278,7 @@ class CatalogEntries:
         if tree is not None:
             with self._working.lock:
                 tree.reshaped(info)
-            self.files_changed = True
+            self._working.files_changed = True
             self._working.touched.add(info.id)
         return 1
 

@@ -13,7 +13,7 @@ from marble._core.rows import KeyCodec, PlainTable
 from marble.errors import UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.catalog import Catalog
-from marble.model.joint_changes import ALL_KEYS, Keys, StepKind
+from marble.model.joint_changes import ALL_KEYS, LOCKING, Keys, StepKind
 from marble.model.leases import LEASES
 from marble.model.schema import TableInfo
 from marble.types import EntryKind
@@ -28,7 +28,7 @@ def wanted_by(kind: int, table: int, data: pa.Buffer | None, catalog: Catalog, c
     A malformed entry needs none: the applier will refuse it.
     """
     try:
-        if kind == EntryKind.JOINT and payload.decode_step(data).kind not in (StepKind.HOLD, StepKind.DECIDE):
+        if kind == EntryKind.JOINT and payload.decode_step(data).kind not in (*LOCKING, StepKind.DECIDE):
             return {}
         if kind in payload.TOGETHER or kind in payload.OPERATION_KINDS:
             return keys_of_entry(kind, table, data, catalog, checked)
@@ -57,7 +57,7 @@ def keys_by_table(parts: Iterable[tuple[Any, ...]]) -> dict[int, Keys]:
     return {origin: Keys(frozenset(keys), tuple(ranges)) for origin, (keys, ranges) in found.items()}
 
 
-HELD: Final = "a transaction over several partitions that concerns these rows has not ended: retry"
+HELD: Final = "a distributed or large transaction has locked these rows: retry"
 
 
 def held(table: str) -> UnavailableError:

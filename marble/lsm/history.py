@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from marble._core.lsm import Snapshot
 from marble.errors import UsageError
 from marble.lsm.catalog import Catalog
+from marble.lsm.staging import Staging
 from marble.lsm.tree import TableData
 from marble.lsm.view import TableView
 from marble.model.joint_changes import HeldPart
@@ -32,6 +33,9 @@ class PublishedState:
     """The prepared transactions. The same object until they change."""
     unlocked: Catalog | None = None
     """``catalog`` before their locks were added to its tables."""
+    staging: Staging = field(default_factory=Staging)
+    """For the tables in its ``before``, ``tables`` has uncommitted rows."""
+    joint_index: int = 0
     views: dict[int, TableView] = field(default_factory=dict, init=False, compare=False, repr=False)
     """What readers have asked for, by table; it goes with the state. Two threads may make two, which are alike."""
 

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -22,7 +22,7 @@ from marble.lsm.history import PublishedState
 from marble.lsm.tree import Frozen, ImmutableLayers, TableData, Tree
 from marble.lsm.working_state import WorkingState
 from marble.model.joint_changes import HeldPart, JointStep, StepKind
-from marble.model.leases import LEASES, Leases
+from marble.model.leases import LEASES
 from marble.model.schema import TableInfo
 from marble.types import EntryKind
 
@@ -61,6 +61,11 @@ class JointChanges:
         return self._present().held
 
     @property
+    def unsealed(self) -> set[int]:
+        """The staged transactions that are not prepared yet."""
+        return {number for number, part in self.held.items() if part.is_open}
+
+    @property
     def decided(self) -> dict[int, Decision]:
         """The decisions that this group keeps as a coordinator, by transaction."""
         return {number: Decision(time_us, groups) for number, time_us, groups in self._two_phase.decisions()}
@@ -91,13 +96,15 @@ class JointChanges:
             rows = [row._asdict() | {"part": b"" if row.part is None else row.part.to_pybytes()} for row in piece]
             yield pa.RecordBatch.from_pylist(rows, STATE_SCHEMA)
 
-    def restore(self, rows: Iterable[JointRow], index: int) -> None:
+    def restore(self, rows: Iterable[JointRow], index: int, unsealed: Collection[int]) -> None:
         """Add `rows` to a working state that has just been reset to that after entry `index`."""
         for row in rows:
             if row.part is None:
                 self._two_phase.restore_decision(row.transaction, row.time_us, row.groups)
             else:
-                self._working.applier.restore_prepared(row.part, index, row.time_us, self._working)
+                self._working.applier.restore_prepared(
+                    row.part, index, row.time_us, row.transaction in unsealed, self._working
+                )
 
 
 def held_parts(prepared: Iterable[PreparedTransaction], before: PublishedState) -> dict[int, HeldPart]:
@@ -108,16 +115,16 @@ def held_parts(prepared: Iterable[PreparedTransaction], before: PublishedState) 
         if each.index <= before.applied_index:
             held[number] = before.held[number]
         else:
-            coordinator, time_us, part, locked = each.describe()
-            held[number] = HeldPart(number, coordinator, time_us, part, keys_by_table(locked))
+            coordinator, time_us, part, locked, is_open = each.describe()
+            held[number] = HeldPart(number, coordinator, time_us, part, keys_by_table(locked), is_open)
     return held
 
 
 def with_locks(catalog: Catalog, held: Mapping[int, HeldPart]) -> Catalog:
-    """`catalog` with each table's ``held`` set to the transactions that lock some of its keys."""
+    """`catalog` with each table's ``held`` set to the prepared transactions that lock some of its keys."""
     by_table = defaultdict(list)
     for part in held.values():
-        for origin in part.keys.keys() - {LEASES.id}:
+        for origin in () if part.is_open else part.keys.keys() - {LEASES.id}:
             by_table[origin].append(part)
     for origin, parts in by_table.items():
         catalog = catalog.revised(catalog.get(origin).holding(tuple(parts)))
@@ -157,8 +164,7 @@ def with_parts(data: object, info: TableInfo, parts: Iterable[HeldPart], index: 
         tree.below = ImmutableLayers((top, *data.below.frozen), data.below.levels)
     else:
         tree.below = ImmutableLayers((Frozen(data, 0),))  # type: ignore[arg-type]
-    working = WorkingState()
-    working.reset(Catalog.of(info.id + 1, [tree.info]), {info.id: tree}, working.sessions, Leases(), time_us)
+    working = WorkingState.of(tree, time_us)
     ids = {each.id for each in info.definitions}
     for part in parts:
         operations = [each for each in payload.decode_together(EntryKind.JOINT, part.part)[1] if each.table in ids]

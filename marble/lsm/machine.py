@@ -32,15 +32,18 @@ from marble.lsm.levels import Levels
 from marble.lsm.moments import Moment
 from marble.lsm.sessions import Sessions
 from marble.lsm.snapshot import EncodedTable, TableState, restored
+from marble.lsm.staging import KEPT_FOR_SUBSCRIBERS_S, Staging
 from marble.lsm.store import CompactionTask, IndexTask, Store, StorePolicy
-from marble.lsm.tree import ImmutableLayers, TableData, Tree
+from marble.lsm.tree import ImmutableLayers, TableData, Tree, file_names
 from marble.lsm.view import TableView
 from marble.lsm.working_state import WorkingState
+from marble.model.features import FeatureLevel
 from marble.model.joint_changes import HeldPart
 from marble.model.leases import HeldLease
 from marble.model.machine import FileRef, Pace, Result
 from marble.model.schema import TableInfo, check_whole
 from marble.model.table_options import expired_until
+from marble.types import INDEX_MAX
 
 
 class TableMachine:
@@ -200,6 +203,21 @@ class TableMachine:
         """Which tables there are: another value whenever that has changed."""
         return self._present().catalog
 
+    @property
+    def staging(self) -> Staging:
+        """The staged transactions that are pending, and the latest that have committed."""
+        return self._history.present.staging
+
+    @property
+    def staged_after(self) -> int:
+        """Subscribers need the entries after this log index to get a staged transaction that is pending or recent."""
+        staging = self.staging
+        if not self.outcomes.followed or not (staging.pending or staging.commits):
+            return INDEX_MAX
+        recent = staging.commits_in(self.outcomes.before(KEPT_FOR_SUBSCRIBERS_S) + 1, INDEX_MAX)
+        begins = [each.begin for each in staging.pending.values()] + [each.begin for each in recent]
+        return min(begins, default=INDEX_MAX)
+
     def tables(self) -> list[TableInfo]:
         """All tables, in order of their names."""
         return self._present().catalog.tables()
@@ -242,7 +260,7 @@ class TableMachine:
         if view.expired_until is None or self.clock is None:
             return view
         until = expired_until(view.info.schema, view.info.options, max(state.time_us, self.clock()))
-        return TableView(view.index, view.info, view.snapshot, until, view.blame, view.keys_for)
+        return TableView(view.index, view.info, view.snapshot, until, view.blame, view.keys_for, view.joint_index)
 
     def read_moment(self, table: str | int, moment: Moment, made: Sequence[HeldPart] = ()) -> TableView:
         """The table as it was at `moment`, which has come, with these parts of transactions `made`.
@@ -256,6 +274,7 @@ class TableMachine:
         view = replace(view, expired_until=until)
         if not made:
             return view
+        # A staged part has no operations: its rows are in the table already.
         data = with_parts(state.tables[view.info.id], view.info, made, state.applied_index, moment.time_us)
         return replace(view, snapshot=data.reader, keys_for=data.keys_for if view.info.indexes else None)
 
@@ -281,11 +300,13 @@ class TableMachine:
             info = check_whole(self._info(state, table))
             if info.id in state.views:
                 return state.views[info.id]
-            data = state.tables[info.id]
+            data = state.staging.before.get(info.origin, state.tables[info.id])
             reader = data.reader if isinstance(data, TableData) else data
             until = expired_until(info.schema, info.options, state.time_us)
             found = data.keys_for if isinstance(data, TableData) and info.indexes else None
-            view = state.views[info.id] = TableView(state.applied_index, info, reader, until, self.blame, found)
+            view = state.views[info.id] = TableView(
+                state.applied_index, info, reader, until, self.blame, found, state.joint_index
+            )
         return view
 
     def _info(self, state: PublishedState, table: str | int) -> TableInfo:
@@ -398,10 +419,12 @@ class TableMachine:
         with self._lock:
             state = self._history.present
             if state.applied_index != self._publication.applied_index:
-                self._history.publish(state := self._wrap(state, state.unlocked or state.catalog, {}))
+                self._history.publish(state := self._wrap(state, state.unlocked or state.catalog, state.staging, {}))
         return state
 
-    def _wrap(self, before: PublishedState, catalog: Catalog, replaced: Mapping[int, Tree | None]) -> PublishedState:
+    def _wrap(
+        self, before: PublishedState, catalog: Catalog, staging: Staging, replaced: Mapping[int, Tree | None]
+    ) -> PublishedState:
         """The applier's published state, which follows `before`. Python has `replaced` or removed some tables. Under the lock."""
         index, time_us, session_count, changed, prepared = self._publication.since(before.applied_index)
         tables = before.tables
@@ -416,10 +439,10 @@ class TableMachine:
                     tables.pop(id_, None)
                 else:
                     tables[id_] = tree.data()
-        if prepared is None and catalog is before.unlocked:
-            return PublishedState(index, time_us, session_count, before.catalog, tables, before.held, catalog)
         held = before.held if prepared is None else held_parts(prepared, before)
-        return PublishedState(index, time_us, session_count, with_locks(catalog, held), tables, held, catalog)
+        locked = before.catalog if prepared is None and catalog is before.unlocked else with_locks(catalog, held)
+        joint_index = self._applier.joint_index  # It may be ahead of `index`, which only costs a reader a retry.
+        return PublishedState(index, time_us, session_count, locked, tables, held, catalog, staging, joint_index)
 
     def _publish(self, applied_index: int) -> None:
         working = self._working
@@ -433,11 +456,11 @@ class TableMachine:
                 replaced = {id_: working.trees.get(id_) for id_ in working.touched}
                 working.touched.clear()
                 settled = [tree.settle() for tree in replaced.values() if tree is not None]
-                if any(settled) or self._entries.files_changed:
-                    self._entries.files_changed = False
+                if any(settled) or working.files_changed:
+                    working.files_changed = False
                     self._account()
             self._applier.publish(applied_index)
-            self._history.publish(self._wrap(self._history.present, working.catalog, replaced))
+            self._history.publish(self._wrap(self._history.present, working.catalog, working.staging, replaced))
             self._publication.forget()
 
     def _publish_anew(self, index: int) -> PublishedState:
@@ -446,7 +469,8 @@ class TableMachine:
         self._applier.publish(index)
         self._publication.forget()
         self._account()
-        return self._wrap(PublishedState(), working.catalog, working.trees)
+        self._applier.joint_index = index * (self.feature_level >= FeatureLevel.TRANSACTIONS_OVER_PARTITIONS)
+        return self._wrap(PublishedState(), working.catalog, working.staging, working.trees)
 
     def jump(self, index: int, ids: int = 0) -> None:
         """Go on behind entry `index`, as if all up to there had done nothing: whoever knows something of an older one asks anew.
@@ -503,6 +527,8 @@ class TableMachine:
             commands,
             flush,
             self._encoded,
+            staging=state.staging,
+            unsealed=self.joint.unsealed,
         )
         return captured if self._store is None else self._store.holding(captured)
 
@@ -531,7 +557,8 @@ class TableMachine:
         self._working.reset(found.catalog, found.trees, found.sessions, found.leases, found.time_us)
         applier.feature_level, applier.dated_from = found.level
         self._encoded = {}
-        self.joint.restore(found.joint, index)
+        self._working.set_staging(found.staging)
+        self.joint.restore(found.joint, index, found.unsealed)
         files = self._store.files if self._store is not None and self.outcomes.durable else None
         with self._working.notes_lock:
             with self._lock:
@@ -573,7 +600,8 @@ class TableMachine:
         built, applier = beside._working, beside._applier
         self._working.reset(built.catalog, built.trees, built.sessions, built.leases, applier.time_us)
         self._applier.feature_level, self._applier.dated_from = applier.feature_level, applier.dated_from
-        self.joint.restore(beside.joint.rows(), self.applied_index)
+        self._working.set_staging(built.staging)
+        self.joint.restore(beside.joint.rows(), self.applied_index, beside.joint.unsealed)
         with self._lock:
             self._history.publish(self._publish_anew(self.applied_index))
 
@@ -631,7 +659,7 @@ class TableMachine:
         """Remove the files that neither are named by `kept` nor part of the state or of one that somebody holds."""
         if self._store is None:
             return 0
-        return self._store.collect(kept, self._all_trees)
+        return self._store.collect(kept, self._file_names)
 
     def blame(self, error: CorruptionError) -> bool:
         """Note that a file is damaged, if `error` says so of one of this machine's; returns whether it does."""
@@ -656,6 +684,13 @@ class TableMachine:
         """The file with this name is there again and sound: use it. Raises CorruptionError if it is not."""
         if self._damage is not None:
             self._damage.healed(name)
+
+    def _file_names(self) -> set[str]:
+        """Of the files that the tables need now, or would need after a staged transaction aborts."""
+        with self._lock:
+            trees = [(tree.below.levels, tree.shapes) for tree in self._trees.values()]
+            staging = self._working.staging
+        return file_names(trees) | staging.file_names()
 
     def _all_trees(self) -> list[Tree]:
         with self._lock:

@@ -36,13 +36,13 @@ from marble._core.rows import KeyCodec, batch_of_columns, fault_of, first_row
 from marble.errors import ProtocolError, Reason, UsageError
 from marble.model.additions import addend_field
 from marble.model.alteration import Alteration, column_numbers, makes_floats
-from marble.model.conditions import BOUNDS, COMPARING, ConditionKind, has_bounds
+from marble.model.conditions import BOUNDS, COMPARING, READ_RANGES_SCHEMA, ConditionKind, has_bounds
 from marble.model.joint_changes import JointStep, StepKind
 from marble.model.key_ranges import KeyRanges, KeySpan, Split
 from marble.model.leases import LeaseAction, LeaseRequest, check_request
 from marble.model.metadata import Metadata, decode_metadata, encode_metadata
 from marble.model.partitioning import LOAD_MAX, Partitioning, check_partitioning, check_voters
-from marble.model.requests import TableChange, TableCondition
+from marble.model.requests import TableChange, TableCondition, in_order
 from marble.model.schema import (
     COLUMNS_MAX,
     Lineage,
@@ -229,8 +229,8 @@ CONDITIONAL_SCHEMA: Final = pa.schema(
 """First at least one condition: ``kind`` is a `ConditionKind`, and the payload has keys, for EQUALS followed by the values of ``columns``;
 ``since`` is the index of an UNCHANGED. Then operations, as in a TRANSACTION, if there are any.
 
-In an ADJUSTMENT conditions may be of `BOUNDS`, too, or there may be none. Operations may be ADD: one key, and behind it what is added
-to each of ``columns``, as `addend_field` says."""
+In an ADJUSTMENT conditions may be of any kind and stand between operations, or there may be none. Operations may be ADD: one key,
+and behind it what is added to each of ``columns``, as `addend_field` says."""
 
 STEP_SCHEMA: Final = pa.schema(
     [
@@ -254,7 +254,7 @@ _OPERATIONS_OF: Final = dict.fromkeys((EntryKind.ADJUSTMENT, EntryKind.JOINT), (
 """By kind of the entry, where others may be in it."""
 
 _CONDITION_KINDS: Final = {
-    EntryKind.CONDITIONAL: {int(kind): kind for kind in ConditionKind if kind not in BOUNDS},
+    EntryKind.CONDITIONAL: {int(kind): kind for kind in ConditionKind if kind <= ConditionKind.UNCHANGED},
     EntryKind.ADJUSTMENT: {int(kind): kind for kind in ConditionKind},
     EntryKind.JOINT: {int(kind): kind for kind in ConditionKind},
 }
@@ -567,19 +567,19 @@ def encode_together(
     parts: list[_Part] = []
     if step is not None:
         parts.append(_step_part(step))
-    for condition in conditions:
-        table = condition.table
-        parts.append((condition.kind, table.id, condition.batch, len(table.key), condition.since))
-        if condition.kind in BOUNDS:
+    for part in in_order(changes, conditions) if conditions else changes:
+        if isinstance(part, TableCondition):
+            columns = () if part.kind is ConditionKind.RANGES_UNCHANGED else len(part.table.key)
+            parts.append((part.kind, part.table.id, part.batch, columns, part.since))
+            if part.after or part.kind > ConditionKind.UNCHANGED:
+                kind = EntryKind.ADJUSTMENT
+        elif part.kind is EntryKind.ADD:
             kind = EntryKind.ADJUSTMENT
-    for change in changes:
-        if change.kind is EntryKind.ADD:
-            kind = EntryKind.ADJUSTMENT
-            parts.append((change.kind, change.table.id, change.batch, len(change.table.key), 0))
-        elif change.batch is not None:
-            parts.append((change.kind, change.table.id, change.batch, (), 0))
+            parts.append((part.kind, part.table.id, part.batch, len(part.table.key), 0))
+        elif part.batch is not None:
+            parts.append((part.kind, part.table.id, part.batch, (), 0))
         else:
-            operation = operation_of(change)
+            operation = operation_of(part)
             parts.append((operation.kind, operation.table, operation.payload, (), 0))
     if step is not None:
         kind = EntryKind.JOINT
@@ -655,27 +655,23 @@ def decode_conditional(
     parts = list(_decode_parts(batch, what, columns.null_count + since.null_count))
     if columns.values.null_count:
         raise UsageError(f"{what}: a name of a column is null")
-    conditions = []
+    conditions: list[Condition] = []
+    operations: list[Operation] = []
     begin = 1 if entry is EntryKind.JOINT and parts[0][0] == EntryKind.STEP else 0
-    for row, ((number, table, data), compared, index) in enumerate(
-        zip(parts[begin:], columns.to_pylist()[begin:], since.to_pylist()[begin:], strict=True)
+    for (number, table, data), names, index in zip(
+        parts[begin:], columns.to_pylist()[begin:], since.to_pylist()[begin:], strict=True
     ):
         kind = _CONDITION_KINDS[entry].get(number)
-        if kind is None:
-            break
-        if (kind in COMPARING) != bool(compared) or len(compared) > COLUMNS_MAX:
-            raise UsageError(f"{what}: condition {row} does not say what it compares")
-        conditions.append(Condition(kind, table, data, tuple(compared), index))
-    if not conditions and entry is EntryKind.CONDITIONAL:
-        raise UsageError(f"{what}: there are no conditions")
-    begin += len(conditions)
-    operations = _operations(parts[begin:], what, _OPERATIONS_OF.get(entry, OPERATION_KINDS))
-    if entry in _OPERATIONS_OF:
-        named = columns.slice(begin).to_pylist()
-        operations = [
-            Operation(each.kind, each.table, each.payload, tuple(names)) if each.kind is EntryKind.ADD else each
-            for each, names in zip(operations, named, strict=True)
-        ]
+        if kind is not None and not (operations and entry is EntryKind.CONDITIONAL):
+            if (kind in COMPARING) != bool(names) or len(names) > COLUMNS_MAX:
+                raise UsageError(f"{what}: condition {len(conditions)} does not say what it compares")
+            conditions.append(Condition(kind, table, data, tuple(names), index))
+        elif not conditions and entry is EntryKind.CONDITIONAL:
+            raise UsageError(f"{what}: there are no conditions")
+        elif number in _OPERATIONS_OF.get(entry, OPERATION_KINDS):
+            operations.append(Operation(EntryKind(number), table, data, tuple(names) * (number == EntryKind.ADD)))
+        else:
+            raise UsageError(f"{what}: operation {len(operations)} is not one that a transaction may have")
     return conditions, operations
 
 
@@ -706,7 +702,7 @@ def _decode_step_row(payload: pa.Buffer, what: str) -> Iterable[Any]:
 
 def operations_done(kind: int, payload: pa.Buffer) -> list[Operation]:
     """What an entry of `kind`, one of `TOGETHER`, has done if it took effect."""
-    if kind == EntryKind.JOINT and decode_step(payload).kind not in (StepKind.DECIDE, StepKind.MAKE):
+    if kind == EntryKind.JOINT and decode_step(payload).kind not in (StepKind.DECIDE, StepKind.MAKE, StepKind.STAGE):
         return []
     return decode_together(kind, payload)[1]
 
@@ -731,11 +727,9 @@ def _decode_parts(batch: pa.RecordBatch, what: str, nulls: int = 0) -> Iterator[
         yield kind, table, values.slice(ends[row], size)
 
 
-def _operations(
-    parts: Sequence[tuple[int, int, pa.Buffer]], what: str, kinds: Sequence[EntryKind] = OPERATION_KINDS
-) -> list[Operation]:
+def _operations(parts: Sequence[tuple[int, int, pa.Buffer]], what: str) -> list[Operation]:
     for row, (kind, _, _) in enumerate(parts):
-        if kind not in kinds:
+        if kind not in OPERATION_KINDS:
             raise UsageError(f"{what}: operation {row} is not one that a transaction may have")
     return [Operation(EntryKind(kind), table, data) for kind, table, data in parts]
 
@@ -751,6 +745,18 @@ def decode_condition(condition: Condition, table: TableInfo) -> tuple[pa.RecordB
     keys = batch.select(range(len(table.key)))
     check_keys(keys, table)
     return keys, batch.select(range(len(table.key), batch.num_columns)) if compared else None
+
+
+def check_condition(condition: Condition, table: TableInfo) -> None:
+    """Raise UsageError if `condition` does not fit `table`, as apply would."""
+    if condition.kind is not ConditionKind.RANGES_UNCHANGED:
+        decode_condition(condition, table)
+        return
+    what = f"table {table.name!r}: a condition on ranges"
+    for row in _decode(condition.payload, READ_RANGES_SCHEMA, what, others=condition.others).to_pylist():
+        if row["lower"] is None:
+            raise UsageError(f"{what} has no lower bound")
+        _check_bounds(row["lower"], row["upper"])
 
 
 def decode_addition(operation: Operation, table: TableInfo) -> tuple[pa.RecordBatch, pa.RecordBatch]:

@@ -16,7 +16,7 @@ from marble._core.apply import Refusal
 from marble.errors import LimitError, MarbleError, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.held_keys import held
-from marble.model.conditions import ConditionKind, failed, text_of
+from marble.model.conditions import ConditionKind, failed, failed_for_range, text_of
 from marble.model.decimals import decimal_of
 from marble.model.joint_changes import StepKind
 from marble.model.key_ranges import moved
@@ -120,6 +120,8 @@ def _entry_error(refusal: Refusal, entry: Part) -> MarbleError:
             return UnavailableError(f"the clocks of two partitions differ by {refusal.number} us: retry")
         case "not_prepared":
             return UsageError("this part of a transaction has been made, or was given up")
+        case "not_locked":
+            return UsageError("a staged transaction must lock whole tables, and change no others")
         case "no_entry_step":
             return UsageError(f"a group takes no step {StepKind(refusal.number).name}")
         case "malformed_step":
@@ -138,6 +140,10 @@ def _error(refusal: Refusal, part: Part, position: int, info: TableInfo) -> Marb
             return held(info.name)
         case "moved":
             return moved(info.name)
+        case "range_changed":
+            return failed_for_range(position, info, f"a row in a scanned range was written at index {refusal.number}")
+        case "undated" if refusal.given is None:
+            return failed_for_range(position, info, _why_failed(refusal, part, info))
         case "condition_failed" | "undated":
             assert refusal.given is not None
             keys = refusal.given.select(range(len(info.key)))
@@ -157,7 +163,7 @@ def _validate(refusal: Refusal, part: Part, info: TableInfo) -> None:
         info.promised.check(info.name, refusal.given)
     elif part.is_condition:
         condition = payload.Condition(ConditionKind(part.kind), part.table, part.payload, part.columns)
-        payload.decode_condition(condition, info.as_of(part.table))
+        payload.check_condition(condition, info.as_of(part.table))
     else:
         operation = payload.Operation(EntryKind(part.kind), part.table, part.payload, part.columns)
         payload.check_operation(operation, info.as_of(part.table))

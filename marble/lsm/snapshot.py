@@ -24,9 +24,12 @@ files       id of the table  rows of `marble.model.machine.FILES_SCHEMA`: the fi
 rows        id of the table  rows of that table that are in no file, in key order, as in a WRITE; any number of pieces
 written     id of the table  rows of `WRITTEN_SCHEMA`, one for each of the rows just before; only with a level
 deleted     id of the table  keys that files may have and the table has not, as in a DELETE; any number of pieces
+before      id of the table  its definition again; only while a staged transaction has it. Then ``files``, ``rows``, ``written``
+                             and ``deleted`` follow again, as they were at its BEGIN
 sessions    0                rows of `marble.model.sessions.SESSIONS_SCHEMA`; any number of pieces
 leases      0                rows of `marble.model.leases.STATE_SCHEMA`, if there are any
 joint       0                rows of `marble.lsm.joint_changes.STATE_SCHEMA`; any number of pieces
+staging     0                rows of `marble.lsm.staging.STATE_SCHEMA`, if there are any
 commands    0                a piece of what the user keeps of commands, one row of `COMMAND_SCHEMA`; any number
 ==========  ===============  =====================================================================================
 
@@ -40,7 +43,7 @@ from __future__ import annotations
 
 import itertools
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
@@ -56,6 +59,8 @@ from marble.lsm.files import TableFile, TableFiles, encode_files
 from marble.lsm.joint_changes import JointRow, decode_state
 from marble.lsm.levels import Levels
 from marble.lsm.sessions import Sessions
+from marble.lsm.staging import STATE_SCHEMA as STAGING_SCHEMA
+from marble.lsm.staging import Staging, decode_staging
 from marble.lsm.tree import TableData, Tree, memtable_versions
 from marble.model.alteration import Alteration
 from marble.model.features import LATEST_LEVEL
@@ -107,6 +112,7 @@ _OF_TABLE: Final = (
     "rows",
     "written",
     "deleted",
+    "before",
 )
 _FOLLOWS: Final = {
     "machine": ("",),
@@ -121,14 +127,16 @@ _FOLLOWS: Final = {
     "span": ("table", "altered"),
     "index": ("table", "altered", "partitions", "together", "ranges", "loads", "preferred", "span", "index"),
     "promised": ("table", "altered", "span", "index"),
-    FILES: ("table", "altered", "span", "index", "promised", FILES),
-    "rows": ("table", "altered", "span", "index", "promised", FILES, "rows", "written"),
+    FILES: ("table", "altered", "span", "index", "promised", "before", FILES),
+    "rows": ("table", "altered", "span", "index", "promised", "before", FILES, "rows", "written"),
     "written": ("rows",),
     "deleted": _OF_TABLE,
+    "before": _OF_TABLE[:-1],
     "sessions": (*_HEAD, *_OF_TABLE, "sessions"),
     "leases": (*_HEAD, *_OF_TABLE, "sessions"),
     "joint": (*_HEAD, *_OF_TABLE, "sessions", "leases", "joint"),
-    "commands": (*_HEAD, *_OF_TABLE, "sessions", "leases", "joint", "commands"),
+    "staging": (*_HEAD, *_OF_TABLE, "sessions", "leases", "joint"),
+    "commands": (*_HEAD, *_OF_TABLE, "sessions", "leases", "joint", "staging", "commands"),
 }
 """What each section may follow."""
 
@@ -170,6 +178,8 @@ class TableState:
     flush: Flush
     encoded: dict[int, EncodedTable] = field(default_factory=dict)
     levels: Mapping[int, Levels] = field(default_factory=dict)
+    staging: Staging = field(default_factory=Staging)
+    unsealed: Collection[int] = ()
 
     def batches(self, pace: Pace | None = None) -> Iterator[pa.RecordBatch]:
         """The whole state, a piece at a time, made while it is asked for. Once, on any thread.
@@ -194,7 +204,11 @@ class TableState:
             yield _piece("level", 0, encode_payload(pa.RecordBatch.from_arrays(columns, schema=LEVEL_SCHEMA)))
         few = len(tables) < GATHERED_FROM
         encode = self._table if few else self._table_once
-        pieces = (piece for id_ in sorted(tables) for piece in encode(tables[id_], self.tables[id_]))
+        pieces = (
+            piece
+            for id_ in sorted(tables)
+            for piece in itertools.chain(encode(tables[id_], self.tables[id_]), self._before(tables[id_]))
+        )
         yield from pieces if few else _gathered(pieces)
         for batch in self.sessions:
             yield _piece("sessions", 0, encode_payload(batch))
@@ -202,12 +216,16 @@ class TableState:
             yield _piece("leases", 0, encode_payload(self.leases))
         for batch in self.joint:
             yield _piece("joint", 0, encode_payload(batch))
+        if (staging := self.staging.encode(self.unsealed)) is not None:
+            yield _piece("staging", 0, encode_payload(staging))
         for start in range(0, len(self.commands), PIECE_BYTES):
             yield _piece("commands", 0, payload.encode_command(self.commands[start : start + PIECE_BYTES]))
 
     def files(self) -> list[FileRef]:
         """The files that belong to it: all, once `batches` has given out its first piece."""
-        return [file.ref for id_ in sorted(self.levels) for file in self.levels[id_]]
+        before = (data.below.levels for data in self.staging.before.values() if isinstance(data, TableData))
+        levels = [*(self.levels[id_] for id_ in sorted(self.levels)), *before]
+        return [*{file.name: file.ref for each in levels for file in each}.values()]
 
     def names(self) -> set[str]:
         """Names of the files that must stay while somebody holds this."""
@@ -257,16 +275,26 @@ class TableState:
             promised = Alteration(widen=info.promised.columns)
             yield _piece("promised", info.id, payload.encode_alter_partitioned(promised, info.promised.number))
         if not isinstance(data, TableData):
-            for batch, indexes, _ in memtable_versions([data], drop_tombstones=True):
-                yield from self._rows(info, batch, indexes)
+            yield from self._contents(info, Levels(), [data])
+        else:  # If some memtables were frozen, all that was in memory has gone into a file just now.
+            yield from self._contents(info, self.levels[info.id], [] if data.below.frozen else [data.active])
+
+    def _before(self, info: TableInfo) -> Iterator[pa.RecordBatch]:
+        data = self.staging.before.get(info.origin)
+        if data is None:
             return
-        levels = self.levels[info.id]
+        yield _piece("before", info.id, payload.encode_create_table(info.name, info.schema, info.key, info.options))
+        if not isinstance(data, TableData):
+            yield from self._contents(info, Levels(), [data])
+        else:
+            memtables = [data.active, *(each.snapshot for each in data.below.frozen)]
+            yield from self._contents(info, data.below.levels, memtables)
+
+    def _contents(self, info: TableInfo, levels: Levels, memtables: Sequence[Snapshot]) -> Iterator[pa.RecordBatch]:
         if levels:
             yield from _files(levels)
-        if data.below.frozen:
-            return  # What was in memory has gone into a file just now.
         deleted = []
-        for batch, indexes, gone in memtable_versions([data.active], drop_tombstones=not levels):
+        for batch, indexes, gone in memtable_versions(memtables, drop_tombstones=not levels) if memtables else ():
             living = pc.invert(gone)
             yield from self._rows(info, filter_rows(batch, living), indexes.filter(living))
             keys = batch.select(list(info.key)).filter(gone)
@@ -344,6 +372,8 @@ class Restored:
     leases: Leases
     joint: list[JointRow]
     commands: bytes
+    staging: Staging
+    unsealed: Collection[int]
 
 
 @dataclass(slots=True)
@@ -368,6 +398,9 @@ class _Builder:
     leases: list[pa.RecordBatch] = field(default_factory=list)
     joint: list[JointRow] = field(default_factory=list)
     commands: list[bytes] = field(default_factory=list)
+    staging: list[pa.RecordBatch] = field(default_factory=list)
+    staged: dict[int, Tree] = field(default_factory=dict)
+    """Tables with uncommitted rows. In ``trees`` they are as they were before."""
 
     def take(self, section: str, table: int, data: pa.Buffer) -> None:
         if self.section not in _FOLLOWS.get(section, ()):
@@ -403,18 +436,13 @@ class _Builder:
         elif section == "preferred":
             self.take_preference(table, data)
         elif section in (FILES, "rows", "written", "deleted"):
-            info = self.infos[-1]
-            known = [each.id for each in info.definitions] if section == FILES else [info.id]
-            if table not in known:
-                raise _wrong(f"{section} of table {table} stand with table {info.id}")
-            if section == FILES:
-                self.take_files(info, table, decode_payload(data, FILES_SCHEMA))
-            elif section == "rows":
-                self.rows.append(payload.decode_rows(data, info))
-            elif section == "written":
-                self.take_written(decode_payload(data, WRITTEN_SCHEMA).column(0))
-            else:
-                self.tree().bury(payload.decode_keys(data, info), self.index)
+            self.take_contents(section, table, data)
+        elif section == "before":
+            self.last(table, "the former rows")
+            self.tree()
+            self.staged[table], self.levels = self.trees.pop(table), []
+        elif section == "staging":
+            self.staging.append(decode_payload(data, STAGING_SCHEMA))
         elif section == "sessions":
             self.sessions.append(decode_payload(data, SESSIONS_SCHEMA))
         elif section == "leases":
@@ -423,6 +451,20 @@ class _Builder:
             self.joint += decode_state(data)
         else:
             self.commands.append(payload.decode_command(data))
+
+    def take_contents(self, section: str, table: int, data: pa.Buffer) -> None:
+        info = self.infos[-1]
+        known = [each.id for each in info.definitions] if section == FILES else [info.id]
+        if table not in known:
+            raise _wrong(f"{section} of table {table} stand with table {info.id}")
+        if section == FILES:
+            self.take_files(info, table, decode_payload(data, FILES_SCHEMA))
+        elif section == "rows":
+            self.rows.append(payload.decode_rows(data, info))
+        elif section == "written":
+            self.take_written(decode_payload(data, WRITTEN_SCHEMA).column(0))
+        else:
+            self.tree().bury(payload.decode_keys(data, info), self.index)
 
     def take_machine(self, data: pa.Buffer) -> None:
         batch = decode_payload(data, MACHINE_SCHEMA)
@@ -556,16 +598,23 @@ class _Builder:
         sessions.restore(self.numbers["time_us"], self.sessions)
         catalog = Catalog.of(self.numbers["next_table"], self.infos)
         time_us = self.numbers["time_us"]
+        before = {tree.info.origin: self.trees[id_].data() for id_, tree in self.staged.items()}
+        staging, unsealed = decode_staging(self.staging, before)
+        locked = {origin for each in staging.pending.values() for origin in each.origins}
+        if locked != before.keys() or not staging.pending.keys() <= {row.transaction for row in self.joint}:
+            raise _wrong("its staged transactions do not fit its tables")
         return Restored(
             self.index,
             time_us,
             self.level,
             catalog,
-            self.trees,
+            self.trees | self.staged,
             sessions,
             Leases.of(self.leases, self.index),
             self.joint,
             b"".join(self.commands),
+            staging,
+            unsealed,
         )
 
 

@@ -157,8 +157,8 @@ class Store:
         """What should have been compacted long ago."""
         return backlog_bytes(levels, self.policy.compaction)
 
-    def collect(self, kept: Callable[[], Collection[str]], trees: Callable[[], Iterable[Tree]]) -> int:
-        """Remove what neither `kept` names nor belongs to `trees` or a state that somebody holds. Returns the bytes."""
+    def collect(self, kept: Callable[[], Collection[str]], live: Callable[[], Collection[str]]) -> int:
+        """Remove the files that `kept` and `live` do not name and no captured state has. Returns the bytes."""
 
         def needed() -> set[str]:
             # A state first: the snapshot that it becomes is in the store before it is let go.
@@ -166,9 +166,7 @@ class Store:
                 states = list(self._states)
             names = {name for state in states for name in state.names()}
             names.update(kept())
-            for tree in trees():
-                names.update(file.name for file in tree.below.levels)
-                names.update(f"{file.name}.{shape.id}.index" for shape in tree.shapes for file in tree.below.levels)
+            names.update(live())
             return names
 
         return self.files.collect(needed)

@@ -18,7 +18,7 @@ A table without files (`TableFiles` is None) is its memtable, and nothing lies b
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -209,6 +209,16 @@ def files_reader(levels: Levels) -> Reader:
     return Reader([], [[file.opened for file in run] for run in _runs(levels)])
 
 
+def file_names(tables: Iterable[tuple[Levels, Sequence[IndexShape]]]) -> set[str]:
+    """Of the files of these tables, and of their secondary indexes."""
+    return {
+        name
+        for levels, shapes in tables
+        for file in levels
+        for name in (file.name, *(f"{file.name}.{shape.id}.index" for shape in shapes))
+    }
+
+
 def _runs(levels: Levels) -> list[Sequence[TableFile]]:
     """The sorted runs, newest first. Each file of level 0 is a run of its own."""
     return [*((file,) for file in levels[0]), *filter(None, levels.levels[1:])]
@@ -378,6 +388,16 @@ class Tree:
             below.levels.shown(info),
         )
         tree._indexes = dict(self._indexes)
+        tree._index()
+        return tree
+
+    def rolled_back(self, data: Snapshot | TableData) -> Tree:
+        """The table with the rows that it had in the earlier state `data`. This tree gets no more of them."""
+        tree, active = Tree(self.info, self._stored), data.active if isinstance(data, TableData) else data
+        tree._memtable, tree._indexes = Memtable.resumed(active, keep_tombstones=self._stored), {}
+        tree.writer.memory_bytes = active.entry_count and active.bytes_about
+        if isinstance(data, TableData):
+            tree.below = ImmutableLayers(data.below.frozen, data.below.levels)
         tree._index()
         return tree
 

@@ -24,6 +24,7 @@ from marble.lsm.range_scans import RangeScans, are_scattered, quicker_ranges
 from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX
 from marble.model.batches import Batches
 from marble.model.decimals import unscaled
+from marble.model.joint_changes import state_index
 from marble.model.key_ranges import RESTORING, KeySpan, moved
 from marble.model.requests import EntryRanges
 from marble.model.schema import TableInfo, expired_rows, with_dictionaries
@@ -79,6 +80,13 @@ class TableView:
         field(default=None, repr=False, compare=False)
     )
     """What the table's indexes say of a filter, if it has any: see `marble.lsm.tree.TableData.keys_for`."""
+    joint_index: int = field(default=0, compare=False)
+    """The state has no part of a distributed transaction that was committed after this log index."""
+
+    @property
+    def state_index(self) -> int:
+        """`index`, for a reader that may combine it with states of other groups."""
+        return state_index(self.index, self.joint_index)
 
     @property
     def is_restoring(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any
+from typing import Any, Self
 
 from marble._core.apply import Refusal, TableApplier
 from marble._core.plain import checked_table
@@ -15,6 +15,7 @@ from marble.lsm.moments import Moments
 from marble.lsm.outcomes import Outcomes
 from marble.lsm.refusals import Part, explain
 from marble.lsm.sessions import Sessions
+from marble.lsm.staging import Staging
 from marble.lsm.tree import Tree
 from marble.model.leases import LEASES, HeldLease, Leases
 from marble.model.schema import TableInfo, check_whole
@@ -35,21 +36,31 @@ class WorkingState:
         Its tables have no ``held``: locks are added when a state is published.
     touched
         The ids of the tables that Python has changed since the last publication. The applier tracks its own changes.
+    files_changed
+        Whether tables with files came or went, or got other indexes, since the machine last cleared this flag.
     """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
-        self.has_files = False
+        self.has_files = self.files_changed = False
         self.catalog = Catalog()
         self.trees: dict[int, Tree] = {}
         self.touched: set[int] = set()
         self.sessions = Sessions()
         self.leases = Leases()
+        self.staging = Staging()
         self.outcomes = Outcomes()
         self.moments = Moments()
         self.applier = TableApplier(self.sessions, self.moments.gate, _LEASES)
         self.notes_lock = threading.RLock()
         """Held while the applier's notes move into ``outcomes``, so that they arrive in order."""
+
+    @classmethod
+    def of(cls, tree: Tree, time_us: int) -> Self:
+        """A state of one table that belongs to no group, to find out what operations would do to it."""
+        working, info = cls(), tree.info
+        working.reset(Catalog.of(info.id + 1, [info]), {info.id: tree}, working.sessions, Leases(), time_us)
+        return working
 
     def reset(self, catalog: Catalog, trees: dict[int, Tree], sessions: Sessions, leases: Leases, time_us: int) -> None:
         """Replace the whole state."""
@@ -61,6 +72,12 @@ class WorkingState:
             for tree in trees.values():
                 self.add_tree(tree)
         self.touched.clear()
+        self.set_staging(Staging())
+
+    def set_staging(self, staging: Staging) -> None:
+        self.staging = staging
+        self.applier.set_staged_commits(staging.commits)
+        self.applier.dated_from = max(self.applier.dated_from, staging.floor)
 
     # -- tables and leases -------------------------------------------------------------------------------------------
 
@@ -133,6 +150,19 @@ class WorkingState:
                 self.trees[id_].drop_files(each)
         self.touched.update(names)
         return True
+
+    def begin_staging(self, transaction: int, index: int, origins: Collection[int]) -> None:
+        """A staged transaction has locked these tables."""
+        with self.lock:
+            self.staging = self.staging.begun(transaction, index, {each: self.tree(each).data() for each in origins})
+
+    def end_staging(self, transaction: int, index: int, committed: bool) -> None:
+        """It has released them."""
+        with self.lock:
+            for origin in () if committed else self.staging.pending[transaction].origins:
+                self.add_tree(self.remove_tree(self.table(origin).id).rolled_back(self.staging.before[origin]))
+                self.files_changed = True
+            self.set_staging(self.staging.ended(transaction, index if committed else None))
 
     def explain(self, refusal: Refusal, part: Iterable[Any], position: int | None) -> MarbleError:
         """The error for a refused entry. See `marble.lsm.refusals.explain`."""

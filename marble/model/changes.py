@@ -111,6 +111,8 @@ class ChangesRequest:
         Where another subscription with this request has just begun. This one begins there, too, without asking a node.
     kind, from_start
         Set by a subscription in its fetches. ``from_start``: it began at entry 0, so it has no rows of an earlier table of the same name.
+    resume
+        Also set by a subscription: `ChangeStep.resume` of its last step.
     """
 
     tables: tuple[TableInfo, ...]
@@ -123,6 +125,7 @@ class ChangesRequest:
     first: ChangeStep | None = None
     kind: FetchKind = FetchKind.STEP
     from_start: bool = False
+    resume: int = 0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -132,8 +135,11 @@ class ChangeStep:
     - ``index``: everything up to this entry has been given out with this step. None: this is a part of a state that comes first.
     - ``span``: if that was asked for, what entry ``index`` made of the partition's keys. A state has them in its first step, which has
       nothing else, and in its last.
+    - ``resume``: if not 0, this is one piece of the staged transaction that commits at ``index + 1``, and the next piece begins at this
+      log index. A subscription joins the pieces.
     """
 
     batches: Mapping[int, pa.RecordBatch]
     index: int | None
     span: KeySpan | None = None
+    resume: int = 0

@@ -12,7 +12,7 @@ import contextlib
 import enum
 import itertools
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from decimal import Decimal
 from typing import Any, Final
 
@@ -48,6 +48,17 @@ class ConditionKind(enum.IntEnum):
     AT_LEAST = 69
     """Its values are these or larger ones. Null and NaN are neither."""
     AT_MOST = 70
+    RANGES_UNCHANGED = 73
+    """No row in these key ranges was written after the given log index. Its rows are of `READ_RANGES_SCHEMA`."""
+
+
+READ_RANGES_SCHEMA: Final = pa.schema(
+    [pa.field("lower", pa.binary(), False), ("upper", pa.binary()), pa.field("known", pa.uint64(), False)]
+)
+"""Encoded keys from ``lower`` on and before ``upper``. Rows that the entry at log index ``known`` wrote do not count."""
+
+ONLY_LOCKS: Final = 2**64 - 1
+"""As the log index of a RANGES_UNCHANGED: the ranges are locked, and nothing is demanded of them."""
 
 
 BOUNDS: Final = frozenset({ConditionKind.AT_LEAST, ConditionKind.AT_MOST})
@@ -55,6 +66,12 @@ BOUNDS: Final = frozenset({ConditionKind.AT_LEAST, ConditionKind.AT_MOST})
 
 COMPARING: Final = BOUNDS | {ConditionKind.EQUALS}
 """Those that name columns, and a value for each."""
+
+
+def ranges_batch(ranges: Iterable[tuple[bytes, bytes | None]], known: int = 0) -> pa.RecordBatch:
+    """The rows of a RANGES_UNCHANGED."""
+    lowers, uppers = zip(*ranges, strict=True)
+    return pa.record_batch([lowers, uppers, [known] * len(lowers)], schema=READ_RANGES_SCHEMA)
 
 
 def has_bounds(type_: pa.DataType) -> bool:
@@ -124,6 +141,11 @@ def failed(number: int, info: TableInfo, keys: pa.RecordBatch, row: pa.RecordBat
             values[name] = value
     detail = json.dumps({"condition": number, "row": values})
     return ConditionError(f"table {info.name!r}, key {told}: {why}\n{detail}")
+
+
+def failed_for_range(number: int, info: TableInfo, why: str) -> ConditionError:
+    """As `failed`, for a condition on ranges of keys."""
+    return ConditionError(f"table {info.name!r}: {why}\n{json.dumps({'condition': number, 'row': None})}")
 
 
 def explained(error: ConditionError, tables: Collection[TableInfo]) -> ConditionError:

@@ -1,16 +1,18 @@
-"""Transactions whose rows are in several groups: all of these make their parts, or none does.
+"""Two-phase commit, for transactions over several groups and for those that exceed one log entry.
 
-Each group but one, which decides, first *holds* the keys of its part. The one that decides makes its own part with the decision, in one
-entry of its log, and after that the others make theirs. Whoever carries a transaction out may be gone after each step: then the leaders of
-the groups that hold something ask the one that decides, and finish it (`marble.node.joint_changes`).
+Each group but one, the decider, first prepares its part (HOLD), which locks its keys. The decider commits its own part together with
+the decision (DECIDE), and then the others commit theirs (MAKE). The caller may die after any step. The leaders of prepared groups then
+ask the decider, and finish the transaction (`marble.node.joint_changes`).
+
+A staged transaction locks whole tables in all its groups (BEGIN), sends its changes in any number of entries (STAGE), and then
+prepares each group (SEAL). The rest is the same, but DECIDE and MAKE carry no rows. Until it is sealed, a group may abort it alone.
 
 Invariants:
-- a transaction has one outcome. It is made if its DECIDE took effect, and given up if an ASK did so before that, or it came too late;
-- from a HOLD until the outcome is carried out nobody else changes what is held, nor reads it as present;
-- the group that decides is there as long as one that holds a part (`needs_catalog`);
-- by the times of the groups' logs no HOLD is later than the DECIDE, and no MAKE earlier. So each moment has all of it or nothing.
-
-Rule 1: who waits for what another transaction holds has nothing held in a group that comes later (`order_of`). So none waits for itself.
+- A transaction has one outcome. It commits if its DECIDE took effect, and aborts if an ASK came before that, or the DECIDE too late.
+- From its lock until its outcome nothing else changes a key. From HOLD or SEAL on, linearizable reads of the key wait.
+- The decider exists as long as any prepared group (`needs_catalog`).
+- By the timestamps of the logs, no group prepares after the DECIDE or commits before it. So each timestamp has all of it or nothing.
+- Transactions lock groups in a fixed order (`order_of`), so they cannot deadlock.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ class StepKind(enum.IntEnum):
     MAKE = 3
     """Make a part that is held."""
     DROP = 4
-    """Let go of a part."""
+    """Abort a part. With a time, only a staged part that is not sealed and has taken no step since then."""
     ASK = 5
     """Answers when it was decided that the transaction is made, or 0: from here on it is given up."""
     FORGET = 6
@@ -59,6 +61,18 @@ class StepKind(enum.IntEnum):
     """For which of these transactions is nothing held any more?"""
     DONE = 9
     """For these."""
+    BEGIN = 10
+    """An entry again: lock the tables of a staged transaction. Its parts are conditions. Answers the entry's time."""
+    STAGE = 11
+    """Execute some parts of a staged transaction; none to keep it alive. Answers the entry's time; 0: it was aborted."""
+    SEAL = 12
+    """Prepare a staged transaction. Answers as STAGE."""
+
+
+LOCKING: Final = (StepKind.HOLD, StepKind.BEGIN)
+
+STAGED_IDLE_S: Final = 5.0
+"""A staged transaction that takes no step for so long is aborted: its caller is taken to be dead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +80,7 @@ class JointStep:
     """One step.
 
     - ``transaction``: a number that its caller draws; not 0.
-    - ``group``: HOLD: the one that decides. Between leaders: whom it is for.
+    - ``group``: HOLD, BEGIN: the one that decides. Between leaders: whom it is for.
     - ``times``: DECIDE: those of the first and the last HOLD. MAKE, TELL: that of the decision.
     - ``numbers``: DECIDE: the groups that hold something. FORGET, CHECK, DONE: transactions.
     - ``sender``: between leaders: the group that says so.
@@ -119,6 +133,7 @@ class HeldPart:
     - ``time_us``: that of the HOLD.
     - ``part``: its payload.
     - ``keys``: by the first ids of their tables.
+    - ``is_open``: it is staged and not sealed, so readers need not wait for it. ``time_us`` is that of its latest step.
     """
 
     transaction: int
@@ -126,6 +141,7 @@ class HeldPart:
     time_us: int
     part: pa.Buffer = field(repr=False)
     keys: Mapping[int, Keys] = field(default_factory=dict, repr=False)
+    is_open: bool = False
 
 
 def holders(held: Iterable[HeldPart], table: int, keys: Keys) -> list[int]:
@@ -134,7 +150,7 @@ def holders(held: Iterable[HeldPart], table: int, keys: Keys) -> list[int]:
 
 
 def order_of(group: int) -> tuple[bool, int]:
-    """Orders groups as transactions go through them. Group 0, which all share, is the last, which decides: nothing is ever held there."""
+    """Orders groups as transactions go through them. Group 0, which all share, is the last, which decides."""
     return group == CATALOG_GROUP, group
 
 
@@ -149,45 +165,80 @@ Steps = Sequence[tuple[int, JointStep]]
 
 
 def carried_out(transaction: int, groups: Iterable[int]) -> Generator[Steps, Sequence[Answer], bool]:
-    """The steps that carry out a transaction with parts in these `groups`: what is to be done at the same time, and then heard of.
+    """The steps of a transaction with parts in `groups`. It yields those to take at the same time, and is sent their answers.
 
-    Returns whether it has been made; else it was given up, since it took too long, and may begin anew.
+    Returns whether it has committed. Otherwise it was aborted because it took too long, and may be retried.
 
     Raises
     ------
-    MarbleError
-        What one of them answered: nothing is made.
     OutcomeUnknownError
-        Whether it is made is not known.
+        It may or may not commit.
+    MarbleError
+        What a group answered. Nothing has committed.
     """
     *holding, decides = sorted(groups, key=order_of)
-    held: list[int] = []
-    times: list[int] = []
-    try:
-        for group in holding:
-            held.append(group)
-            [answer] = yield [(group, JointStep(StepKind.HOLD, transaction, decides))]
-            times.append(_time(answer))
-        [answer] = yield [
-            (decides, JointStep(StepKind.DECIDE, transaction, times=(min(times), max(times)), numbers=tuple(held)))
-        ]
-        decided = _time(answer)
-    except MarbleError as error:
-        if isinstance(error, OutcomeUnknownError) and len(times) == len(holding):
-            raise
-        yield [(group, JointStep(StepKind.DROP, transaction)) for group in held]
-        if isinstance(error, OutcomeUnknownError):
-            if isinstance(error.__cause__, ForbiddenError | UnauthenticatedError):
-                raise error.__cause__ from None  # No repeat would help.
-            raise UnavailableError(
-                f"nothing was done: a group that takes part did not answer ({error}); retry later"
-            ) from error
-        raise
-    if not decided:
-        yield [(group, JointStep(StepKind.DROP, transaction)) for group in held]
+    times = yield from locked(transaction, holding, decides, StepKind.HOLD)
+    return (yield from _decided(transaction, holding, decides, times))
+
+
+def locked(
+    transaction: int, groups: Sequence[int], decides: int, kind: StepKind
+) -> Generator[Steps, Sequence[Answer], list[int]]:
+    """The steps that lock `groups`, which are in `order_of`, by HOLD or BEGIN. Returns their times, or raises as `aborted`."""
+    times = []
+    for count, group in enumerate(groups, 1):
+        [answer] = yield [(group, JointStep(kind, transaction, decides))]
+        if isinstance(answer, MarbleError):
+            yield from aborted(transaction, groups[:count], answer)
+        times.append(_time(answer))
+    return times
+
+
+def sealed(transaction: int, groups: Sequence[int], decides: int) -> Generator[Steps, Sequence[Answer], bool]:
+    """As `carried_out`, for a staged transaction whose stages have all been acknowledged."""
+    answers = yield [(group, JointStep(StepKind.SEAL, transaction)) for group in groups]
+    if not (yield from kept(transaction, groups, answers)):
         return False
-    # Those that cannot be reached will hear of it.
-    yield [(group, JointStep(StepKind.MAKE, transaction, times=(decided,))) for group in held]
+    return (yield from _decided(transaction, groups, decides, [*map(_time, answers)]))
+
+
+def kept(
+    transaction: int, groups: Sequence[int], answers: Sequence[Answer]
+) -> Generator[Steps, Sequence[Answer], bool]:
+    """Whether a staged transaction goes on after these `answers` to its steps. Otherwise it is `aborted`."""
+    for answer in answers:
+        if isinstance(answer, MarbleError) or not answer:
+            return (yield from aborted(transaction, groups, answer if isinstance(answer, MarbleError) else None))
+    return True
+
+
+def aborted(
+    transaction: int, groups: Sequence[int], error: MarbleError | None = None
+) -> Generator[Steps, Sequence[Answer], bool]:
+    """The steps that unlock `groups` of a transaction that cannot commit. Raises what `error` means to the caller, or returns False."""
+    yield [(group, JointStep(StepKind.DROP, transaction)) for group in groups]
+    if isinstance(error, OutcomeUnknownError):
+        if isinstance(error.__cause__, ForbiddenError | UnauthenticatedError):
+            raise error.__cause__ from None  # No retry would help.
+        raise UnavailableError(
+            f"nothing was done: a group that takes part did not answer ({error}); retry later"
+        ) from error
+    if error is not None:
+        raise error
+    return False
+
+
+def _decided(
+    transaction: int, prepared: Sequence[int], decides: int, times: Sequence[int]
+) -> Generator[Steps, Sequence[Answer], bool]:
+    decide = JointStep(StepKind.DECIDE, transaction, times=(min(times), max(times)), numbers=tuple(prepared))
+    [answer] = yield [(decides, decide)]
+    if isinstance(answer, OutcomeUnknownError):
+        raise answer
+    if isinstance(answer, MarbleError) or not answer:
+        return (yield from aborted(transaction, prepared, answer if isinstance(answer, MarbleError) else None))
+    # The leaders finish it in groups that cannot be reached now.
+    yield [(group, JointStep(StepKind.MAKE, transaction, times=(answer,))) for group in prepared]
     return True
 
 
@@ -195,3 +246,18 @@ def _time(answer: Answer) -> int:
     if isinstance(answer, MarbleError):
         raise answer
     return answer
+
+
+class StateIndex(int):
+    """The log index of a state that was read, with its `marble.lsm.view.TableView.joint_index`."""
+
+    joint: int
+
+
+def state_index(index: int, joint: int) -> int:
+    """A `StateIndex`, or just `index` in a group that has never had a distributed transaction."""
+    if not joint:
+        return index
+    made = StateIndex(index)
+    made.joint = joint
+    return made

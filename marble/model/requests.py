@@ -5,6 +5,7 @@ Rule 1: these are values; they do nothing, and nobody has vouched for what is in
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 import pyarrow as pa
@@ -119,9 +120,13 @@ class TableCondition:
     batch
         Their keys, of the table's key schema; for EQUALS behind them the columns that are compared, of the table's types.
     since
-        For UNCHANGED: the index.
+        For UNCHANGED and RANGES_UNCHANGED: the log index.
     place
         For a lease that a partition keeps: the home of its tables, and its number.
+    after
+        How many of the transaction's changes come before it.
+    partition
+        For RANGES_UNCHANGED: the partition that was scanned.
     """
 
     kind: ConditionKind
@@ -129,3 +134,17 @@ class TableCondition:
     batch: pa.RecordBatch
     since: int = 0
     place: tuple[int, int] | None = None
+    after: int = 0
+    partition: int | None = None
+
+
+def in_order(
+    changes: Sequence[TableChange], conditions: Sequence[TableCondition]
+) -> Iterator[TableChange | TableCondition]:
+    """The parts of a transaction, in the order in which they are executed. `conditions` ascend by ``after``."""
+    done = 0
+    for condition in conditions:
+        yield from changes[done : condition.after]
+        done = condition.after
+        yield condition
+    yield from changes[done:]

@@ -2,14 +2,16 @@
 
 It reads the log on demand, so a slow subscriber costs no memory and does not delay purging. An entry appears only if it took effect
 (`marble.lsm.outcomes`). The rows that a partition gets before its range of keys opens are copies, and do not appear. The changes of a
-restored table begin after the restore.
+restored table begin after the restore. The stages of a transaction appear at its commit, with that log index.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -18,8 +20,10 @@ from marble.errors import InvariantError, Reason, UnavailableError, UsageError
 from marble.lsm import payload
 from marble.lsm.changes import TableChanges, changes_in
 from marble.lsm.machine import TableMachine
+from marble.lsm.staging import StagedCommit
 from marble.lsm.view import TableView
-from marble.model.changes import DROP, ChangesRequest, ChangeStep, FeedEnded, FetchKind, check_before
+from marble.model.changes import DROP, INDEX, ChangesRequest, ChangeStep, FeedEnded, FetchKind, check_before
+from marble.model.joint_changes import StepKind
 from marble.model.key_ranges import KeySpan
 from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo
@@ -57,6 +61,7 @@ class ChangeCursor:
         self._snapshot = request.snapshot
         self._spans = request.spans
         self._before = request.before
+        self._resume = request.resume
         for info in request.tables if request.before else ():
             check_before(info)
         self._is_new = request.kind is FetchKind.BEGIN
@@ -202,28 +207,65 @@ class ChangeCursor:
             info = self._next_definition(changes.info)
             if info is not None and info.lineage is not None:
                 end = min(end, info.lineage.since)
-        try:
-            entries = None if first <= self._floor else self._entries(first, end)
-        except InvariantError, UsageError:
-            if first > self._floor:
-                raise
-            entries = None
-        span = None
+        origins = {each.info.origin for each in self._tables.values()}
+        if commits := [each for each in self._machine.staging.commits_in(first, end) if each.origin in origins]:
+            if commits[0].commit == first:
+                return self._read_staged([each for each in commits if each.commit == first])
+            end = commits[0].commit
+        entries, span = self._kept(first, end), None
+        if entries is not None and (stage := _first_stage(entries)) is not None:
+            if stage == 0:
+                return ChangeStep({}, first)
+            entries = entries.slice(0, stage)
         if entries is not None and self._spans:
             entries, span = _up_to_span(entries)
-        origins = {each.info.origin for each in self._tables.values()}
-        known = None if entries is None else self._outcomes.known(first, first + entries.num_rows, origins)
-        replaced = None
-        if entries is not None and known is not None and self._before:
-            replaced = self._outcomes.replaced.between(first, first + entries.num_rows, origins)
-        if entries is None or known is None or (self._before and replaced is None):
+        found = None if entries is None else self._changes(first, entries, self._tables, resumed=self._resumed)
+        if entries is None or found is None:
             if (floor := self._past_idle(first - 1)) is not None:
                 return ChangeStep({}, min(floor, end - 1))
             self._start_over()
             return None
-        found = changes_in(entries, self._tables, known, resumed=self._resumed, replaced=replaced)
-        self._tables = {id_: each for id_, each in self._tables.items() if each.info.id not in known.dropped}
         return ChangeStep(found, first + entries.num_rows - 1, span)
+
+    def _read_staged(self, commits: Sequence[StagedCommit]) -> ChangeStep | None:
+        """The next piece of a staged transaction. Between its BEGIN and its commit, only its stages have changed its tables."""
+        _, begin, commit = commits[0]
+        first, self._resume = max(self._resume, begin + 1), 0
+        if first >= commit:
+            return ChangeStep({}, commit)
+        origins = {each.origin for each in commits}
+        tables = {id_: each for id_, each in self._tables.items() if each.info.origin in origins}
+        entries = self._kept(first, commit)
+        found = None if entries is None else self._changes(first, entries, tables, resumed=False)
+        if entries is None or found is None:
+            self._start_over()
+            return None
+        self._resume = first + entries.num_rows
+        return ChangeStep(
+            {id_: _at_index(batch, commit) for id_, batch in found.items()}, commit - 1, None, self._resume
+        )
+
+    def _kept(self, first: int, end: int) -> pa.RecordBatch | None:
+        """Some entries from `first` on; None if they are purged."""
+        try:
+            return None if first <= self._floor else self._entries(first, end)
+        except InvariantError, UsageError:
+            if first > self._floor:
+                raise
+            return None
+
+    def _changes(
+        self, first: int, entries: pa.RecordBatch, tables: Mapping[int, TableChanges], *, resumed: bool
+    ) -> dict[int, pa.RecordBatch] | None:
+        """What `entries` did to `tables`; None if that is not known any more."""
+        end, origins = first + entries.num_rows, {each.info.origin for each in tables.values()}
+        known = self._outcomes.known(first, end, origins)
+        replaced = self._outcomes.replaced.between(first, end, origins) if self._before else None
+        if known is None or (self._before and replaced is None):
+            return None
+        found = changes_in(entries, tables, known, resumed=resumed, replaced=replaced)
+        self._tables = {id_: each for id_, each in self._tables.items() if each.info.id not in known.dropped}
+        return found
 
     def _entries(self, first: int, end: int) -> pa.RecordBatch:
         return self._log.read(self._group, first, min(end, first + READ_ENTRIES_MAX), READ_BYTES_MAX)
@@ -232,7 +274,8 @@ class ChangeCursor:
     def _floor(self) -> int:
         """All after this entry is kept."""
         replaced = self._outcomes.replaced.floor if self._before else 0
-        return max(self._outcomes.floor, replaced, self._restored, self._log.first_index(self._group) - 1)
+        known = max(self._outcomes.floor, replaced, self._machine.staging.floor)
+        return max(known, self._restored, self._log.first_index(self._group) - 1)
 
     def _past_idle(self, index: int) -> int | None:
         """`_floor`, if that lies behind `index`, and nothing was done in between."""
@@ -299,6 +342,22 @@ class ChangeCursor:
                     yield held
                 held = ChangeStep({id_: batch}, None)
         yield ChangeStep({} if held is None else held.batches, index, span)
+
+
+def _first_stage(entries: pa.RecordBatch) -> int | None:
+    """The first row that is a STAGE, if any is."""
+    for row in np.flatnonzero(entries.column("kind").to_numpy() == EntryKind.JOINT).tolist():
+        with contextlib.suppress(UsageError):  # Then it was refused.
+            if payload.decode_step(payload_at(entries, row)).kind is StepKind.STAGE:
+                return int(row)
+    return None
+
+
+def _at_index(changes: pa.RecordBatch, index: int) -> pa.RecordBatch:
+    field = changes.schema.field(INDEX)
+    return changes.set_column(
+        changes.schema.get_field_index(INDEX), field, pa.repeat(pa.scalar(index, field.type), len(changes))
+    )
 
 
 def _up_to_span(entries: pa.RecordBatch) -> tuple[pa.RecordBatch, KeySpan | None]:

@@ -270,7 +270,8 @@ class ChangeFeed:
         assert cursor is not None
         step = next(cursor, None) or ChangeStep({}, cursor.index)
         is_snapshot = fetch.request.kind is FetchKind.SNAPSHOT
-        if not (step.batches or step.span is not None or is_snapshot or cursor.is_complete):
+        ends_pieces = fetch.request.resume and not step.resume
+        if not (step.batches or step.span is not None or is_snapshot or ends_pieces or cursor.is_complete):
             fetch.index = step.index or 0
             return False
         if step.index is not None:
@@ -352,7 +353,10 @@ class ChangeFeed:
         except Exception as error:
             _log.debug("the change feed cannot read entry %d of group %d: %s", first, parked.group, error)
             return None, outcomes.last
-        return touched_tables(entries), parked.scanned + entries.num_rows
+        tables = touched_tables(entries)
+        if tables is not None:
+            tables.update(each.origin for each in parked.machine.staging.commits_in(first, first + entries.num_rows))
+        return tables, parked.scanned + entries.num_rows
 
     def _resume(self, scanned: int, fetch: LocalFetch) -> None:
         assert fetch.cursor is not None

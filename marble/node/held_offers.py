@@ -19,7 +19,7 @@ from marble.lsm import payload
 from marble.lsm.held_keys import wanted_by
 from marble.lsm.machine import TableMachine
 from marble.model.features import LEVEL_OF
-from marble.model.joint_changes import HeldPart, Keys, StepKind, holders
+from marble.model.joint_changes import LOCKING, HeldPart, Keys, holders
 from marble.replica.futures import Offer
 from marble.types import EntryKind
 
@@ -39,7 +39,7 @@ class _Wish:
     def of(offer: Offer) -> _Wish:
         entry = offer.proposal
         step = payload.decode_step(entry.payload) if entry.kind == EntryKind.JOINT else None
-        return _Wish(offer, step.transaction if step is not None and step.kind is StepKind.HOLD else None, {})
+        return _Wish(offer, step.transaction if step is not None and step.kind in LOCKING else None, {})
 
 
 class HeldOffers:

@@ -25,6 +25,7 @@ HOLDS_MAX: Final = 256
 class _Hold:
     views: Mapping[str, TableView]
     read_at: float
+    moment: int | None
 
 
 class HeldViews:
@@ -38,22 +39,25 @@ class HeldViews:
         with self._lock:
             return sum(map(len, self._groups.values()))
 
-    def hold(self, group: int, views: Iterable[TableView], now: float) -> str:
-        """Keep `views`; returns the token that releases them."""
+    def hold(self, group: int, views: Iterable[TableView], now: float, moment: int | None = None) -> str:
+        """Keep `views`, which may be of the timestamp `moment`. Returns the token that releases them."""
         token = secrets.token_hex(16)
         with self._lock:
             holds = self._groups[group]
             if len(holds) >= HOLDS_MAX:
                 del holds[min(holds, key=lambda each: holds[each].read_at)]
-            holds[token] = _Hold({view.info.name: view for view in views}, now)
+            holds[token] = _Hold({view.info.name: view for view in views}, now, moment)
         return token
 
-    def find(self, group: int, table: str, index: int, now: float) -> TableView | None:
-        """`table` after entry `index`, if anybody holds that."""
+    def find(
+        self, group: int, table: str, index: int | None, now: float, moment: int | None = None
+    ) -> TableView | None:
+        """`table` after entry `index`, or at the timestamp `moment`, if a query holds that."""
         found = None
         with self._lock:
             for hold in self._groups[group].values():
-                if (view := hold.views.get(table)) is not None and view.index == index:
+                view = hold.views.get(table)
+                if view is not None and hold.moment == moment and (moment is not None or view.index == index):
                     found, hold.read_at = view, now
         return found
 

@@ -13,7 +13,7 @@ The engine thread owns it.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Protocol
@@ -21,7 +21,7 @@ from typing import Any, Final, Protocol
 from marble._core.raft import Proposal
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
-from marble.model.joint_changes import JointStep, StepKind
+from marble.model.joint_changes import STAGED_IDLE_S, HeldPart, JointStep, StepKind
 from marble.types import EntryKind
 
 WAIT_S: Final = 1.0
@@ -62,6 +62,9 @@ class JointTransactions:
         self._machine = machines
         self._voters = voters
         self._ticks = max(1, round(WAIT_S * 1000 / tick_ms))
+        self._idle_ticks = max(1, round(STAGED_IDLE_S * 1000 / tick_ms))
+        self._idle: dict[int, dict[tuple[int, int], int]] = {}
+        """By group, and by unsealed transaction and the time of its latest step: from which tick on this node has seen that."""
         self._since: dict[tuple[int, int], int] = {}
         """By group and transaction, from which tick on this node has seen it wait."""
         self._done: defaultdict[tuple[int, int], set[int]] = defaultdict(set)
@@ -80,7 +83,9 @@ class JointTransactions:
         ]:
             del self._since[place]
             self._done.pop(place, None)
-        late = {number for number in (*held, *decided) if self._is_late(group, number, tick)}
+        unsealed = {number: part for number, part in held.items() if part.is_open}
+        self._abort_idle(group, unsealed.values(), tick)
+        late = {each for each in (*held, *decided) if each not in unsealed and self._is_late(group, each, tick)}
         for number in late & held.keys():
             decides = held[number].decides
             if self._voters(decides) is None:
@@ -102,6 +107,16 @@ class JointTransactions:
         if ended:
             self._offer(group, payload.encode_step(JointStep(StepKind.FORGET, numbers=tuple(ended))))
         return bool(held) or any(each.groups for each in decided.values())
+
+    def _abort_idle(self, group: int, unsealed: Iterable[HeldPart], tick: int) -> None:
+        seen = self._idle.pop(group, {})
+        for part in unsealed:
+            step = part.transaction, part.time_us
+            since = seen.get(step, tick)
+            if tick - since >= self._idle_ticks:
+                self._offer(group, payload.encode_step(JointStep(StepKind.DROP, step[0], times=step[1:])))
+                since = tick
+            self._idle.setdefault(group, {})[step] = since
 
     def _is_late(self, group: int, number: int, tick: int) -> bool:
         if tick - self._since.setdefault((group, number), tick) < self._ticks:

@@ -30,6 +30,7 @@ from marble.lsm.view import TableView
 from marble.model.alteration import Alteration, check_filled
 from marble.model.batches import Batches
 from marble.model.changes import ChangesRequest
+from marble.model.joint_changes import JointStep, StepKind
 from marble.model.partitioning import LOCAL_GROUP, Division, Partitioning
 from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest
@@ -78,7 +79,7 @@ def scan_view(view: TableView, request: ScanRequest, batch_bytes_max: int | None
         entries=request.entries,
         ranges=[KeyRange(*each) for each in request.ranges],
     )
-    batches.index, batches.definition = view.index, view.info.id
+    batches.index, batches.definition = view.state_index, view.info.id
     return batches
 
 
@@ -311,13 +312,13 @@ class LocalReplica:
     def is_prompt(self, table: TableInfo, consistency: str) -> bool:
         return consistency != "linearizable" or self._group_of(table.local).replica.alone
 
-    def count_rows(self, table: TableInfo, consistency: str) -> int | None:
+    def count_rows(self, table: TableInfo, consistency: str) -> tuple[int | None, int]:
         view = self.view(table, consistency)
-        return None if view.is_restoring else view.row_count
+        return None if view.is_restoring else view.row_count, view.state_index
 
     def get_each(
         self, asked: Sequence[tuple[LocalReplica, TableInfo, pa.RecordBatch]], consistency: str
-    ) -> list[pa.RecordBatch | None]:
+    ) -> list[tuple[pa.RecordBatch, int] | None]:
         """See `marble.router.connections.Replica`."""
         own = {each.group: (each.machine, table.id, keys) for each, table, keys in asked if each.node is self.node}
         found = look_up(self.node, own, consistency == "linearizable", self.lease_reads)
@@ -341,10 +342,14 @@ class LocalReplica:
         self, table: TableInfo, keys: pa.RecordBatch, consistency: str, at_index: int | None
     ) -> tuple[pa.RecordBatch, int]:
         view = self.view(table, consistency, at_index, keys)
+        return view.get_many(keys), view.state_index
+
+    def get_at_moment(self, table: TableInfo, keys: pa.RecordBatch, time_us: int) -> tuple[pa.RecordBatch, int]:
+        [view] = self.views_at_moment([table.id], time_us)
         return view.get_many(keys), view.index
 
-    def view_moment(self, table: int | str, time_us: int) -> TableView:
-        """The table as it is when the log's time is `time_us`, with all that was acknowledged before the call. At the leader.
+    def views_at_moment(self, tables: Sequence[int | str], time_us: int) -> list[TableView]:
+        """The tables as they are when the log's time is `time_us`, with all that was acknowledged before the call. At the leader.
 
         Raises
         ------
@@ -360,14 +365,14 @@ class LocalReplica:
         while time.monotonic() + wait_s < deadline:
             with contextlib.suppress(TimeoutError):
                 moment.state.exception(wait_s)
-                return at_moment(self.node, self.group, self.machine, table, moment)
-            # Nobody writes: an entry that does nothing brings its time.
-            self.committed(self.propose(EntryKind.COMMAND, 0, payload.encode_command(b"")))
+                return [at_moment(self.node, self.group, self.machine, table, moment) for table in tables]
+            # The group is idle: an entry without effect advances its time.
+            self.committed(self.propose(EntryKind.JOINT, 0, payload.encode_step(JointStep(StepKind.FORGET))))
             wait_s = MOMENT_WAIT_S
         raise self._clock_is_behind()
 
     def announce_moment(self, table: str, time_us: int) -> None:
-        """Let `view_moment` find that state, of all tables here, also when it is over. At the leader; raises as that."""
+        """Let `views_at_moment` find that state, of all tables here, also when it is over. At the leader; raises as that."""
         self._confirm_lead()
         if time_us - self.node.time_us(self.group) > MOMENT_TIMEOUT_S * 1e6:
             raise self._clock_is_behind()
@@ -385,21 +390,23 @@ class LocalReplica:
 
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         if request.moment is not None:
-            return _scan(self.view_moment(table.id, request.moment), table, request)
+            return _scan(self.views_at_moment([table.id], request.moment)[0], table, request)
         return _scan(self.view(table, request.consistency, request.at_index), table, request)
 
     def hold(
-        self, tables: Sequence[TableInfo], query: contextlib.ExitStack | None = None
+        self, tables: Sequence[TableInfo], query: contextlib.ExitStack | None = None, moment: int | None = None
     ) -> Callable[[TableInfo, ScanRequest], Batches]:
         views: dict[tuple[bool, int], TableView] = {}
         for local in {table.local for table in tables}:
             self.confirm(LOCAL_GROUP if local else self.group)
-            held = self.views([table.id for table in tables if table.local == local], local=local)
+            held = self.views([table.id for table in tables if table.local == local], local=local, moment=moment)
             views.update(((local, id_), view) for id_, view in held.items())
         return lambda table, request: _scan(views[table.local, table.id], table, request)
 
-    def views(self, ids: Sequence[int], *, local: bool = False) -> dict[int, TableView]:
+    def views(self, ids: Sequence[int], *, local: bool = False, moment: int | None = None) -> dict[int, TableView]:
         """These tables after one entry, when the transactions have ended that hold rows of them now. Comes after `confirm`."""
+        if moment is not None:
+            return dict(zip(ids, self.views_at_moment(ids, moment), strict=True))
         machine = self._machine_of(local)
         for id_ in ids:
             read_settled(self.node, self.group, machine, id_)

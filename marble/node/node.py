@@ -25,7 +25,7 @@ from marble.logstore.log import Log
 from marble.logstore.options import LogOptions
 from marble.lsm.machine import TableMachine
 from marble.model.machine import StateMachine
-from marble.model.partitioning import FIRST_GROUP
+from marble.model.partitioning import FIRST_GROUP, LOCAL_GROUP
 from marble.node.engine import Engine
 from marble.node.feed import ChangeFeed
 from marble.node.first_election import FirstElection
@@ -51,7 +51,7 @@ from marble.replica.memtable_memory import MemtableMemory
 from marble.runtime.deadlines import left_s
 from marble.runtime.disk_space import starting
 from marble.runtime.engine_thread import is_engine_thread
-from marble.runtime.env import Clock, Files, Random, SystemClock, SystemRandom
+from marble.runtime.env import Clock, Files, Random, SystemClock, SystemFiles, SystemRandom
 from marble.runtime.main_thread import interruptible
 from marble.runtime.metrics import Metrics
 from marble.runtime.pacing import Pacer
@@ -188,16 +188,23 @@ class Node:
             )
             self.checkpoints = Checkpoints(files, self._log, self._hosted.stores)
             self.held_views = HeldViews()
-            self._engine.partitions = self._divide(partitions, given.get(GROUP))
+            self._engine.partitions = self._divide(partitions, given.get(GROUP), given.get(LOCAL_GROUP))
             self._resources = stack.pop_all()
 
     def _divide(
-        self, make: Callable[[int], TableMachine] | None, catalog: StateMachine | None
+        self, make: Callable[[int], TableMachine] | None, catalog: StateMachine | None, own: StateMachine | None
     ) -> PartitionGroups | None:
         if make is None or not isinstance(catalog, TableMachine):
             return None
         return PartitionGroups(
-            self._hosted, catalog, make, self.options, self._files, self._log.groups, misses=self.misses
+            self._hosted,
+            catalog,
+            make,
+            self.options,
+            self._files,
+            self._log.groups,
+            misses=self.misses,
+            own=own if isinstance(own, TableMachine) else None,
         )
 
     def _new_groups(self) -> Groups:
@@ -389,6 +396,11 @@ class Node:
     def is_stalled(self) -> bool:
         """Whether its log gets no further just now: the disk is full, or hangs."""
         return self._log.lacks_space or self._engine.syncing_s > STALLED_S
+
+    @property
+    def directory(self) -> str | None:
+        """Where its files are; None if they are in memory."""
+        return self._files.describe("") if isinstance(self._files, SystemFiles) else None
 
     def decides_alone(self, group: int = GROUP) -> bool:
         """Whether what this node has applied of `group` is all that was ever acknowledged: then a read needs no more than that.

@@ -260,10 +260,10 @@ class PartitionGroups:
         found: Mapping[int, object],
         crowd: int = CROWD,
         misses: Callable[[int], bool] = lambda node: False,
+        own: TableMachine | None = None,
     ) -> None:
-        self._host, self._catalog, self._make = host, catalog, make
-        self._crowd, self._misses = crowd, misses
-        self._options, self._files = options, files
+        self._host, self._catalog, self._make, self._own = host, catalog, make, own
+        self._crowd, self._misses, self._options, self._files = crowd, misses, options, files
         self._ended_files = EndedFiles(files, round(SPENT_S * 1000 / options.tick_ms))
         self._found = {group for group in found if group >= FIRST_GROUP}
         """Groups that have something on the disk and were not looked at in this run."""
@@ -393,12 +393,16 @@ class PartitionGroups:
         return () if found is None or found.partitioning is None else found.partitioning.voters[number]
 
     def _machine_of(self, group: int) -> TableMachine | None:
+        if group == LOCAL_GROUP:
+            return self._own
         return self._running.get(group) if group else self._catalog
 
     def _voters_of(self, group: int) -> Sequence[int] | None:
         """Who has a group; None if its tables have been dropped."""
         if not group:
             return self._host.core(0).members.all
+        if group == LOCAL_GROUP:
+            return ()
         place = self._places.get(group)
         is_known = self._seen is not None and partition_of(group)[0] < self._seen.next_id
         return place.voters if place is not None else () if not is_known else None
@@ -417,7 +421,11 @@ class PartitionGroups:
         while self._spent and self._spent[0][0] <= self._ticks:
             self._spent.popleft()[1].let_go()
         self._ended_files.tick()
+        for group in (0, LOCAL_GROUP) if self._ticks % CARE_TICKS == 0 else ():
+            if self._host.leads(group):
+                self._joint.look(group, self._ticks)
         if not self._places and not self._running:
+            self._joint.go_on()
             return
         for proposal in self._host.take_asked():
             if proposal.kind in ASKED and self._host.leads(0):
@@ -436,8 +444,6 @@ class PartitionGroups:
         if self._ticks % CARE_TICKS == 0 or self._splits.has_begun:
             self._plan()
         if self._ticks % CARE_TICKS == 0:
-            if self._host.leads(0):
-                self._joint.look(0, self._ticks)
             self._quiet.look()
             # Of those that sleep few have news; after a change of the catalog all are looked at.
             awake = self._host.awake & self._running.keys()

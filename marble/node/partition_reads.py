@@ -35,14 +35,14 @@ def views_of(
 
 def look_up(
     node: Node, asked: Mapping[int, tuple[TableMachine, int, pa.RecordBatch]], linearizable: bool, lease: bool
-) -> dict[int, pa.RecordBatch]:
-    """The rows with these keys, of those groups that `views_of` gives."""
+) -> dict[int, tuple[pa.RecordBatch, int]]:
+    """The rows with these keys and the log index of their state, of those groups that `views_of` gives."""
     views = views_of(node, asked, linearizable, lease)
     try:
         found = TableView.get_each([(view, asked[group][2]) for group, view in views.items()])
     except MarbleError:
         return {}
-    return dict(zip(views, found, strict=True))
+    return {group: (rows, view.state_index) for (group, view), rows in zip(views.items(), found, strict=True)}
 
 
 def _ready(node: Node, groups: Collection[int], linearizable: bool, lease: bool) -> list[int]:

@@ -86,9 +86,13 @@ class LogLength:
         self.exceeded = last > 0
         holders = self._log.holders(last) if last else {}
         found = [(driver, index) for group, index in holders.items() if (driver := drivers.get(group)) is not None]
-        busy = {
-            driver.group for driver, index in found if driver.snapshots is not None and driver.snapshots.let_go(index)
-        }
+        busy = set()
+        for driver, index in found:
+            if (snapshots := driver.snapshots) is None:
+                continue
+            # Subscribers get a large transaction only from the log, so its stages stay unless the space is needed.
+            if snapshots.let_go(index if asked or is_full else min(index, snapshots.purger.staged_after)):
+                busy.add(driver.group)
         if any(_undecided_bytes(driver) for driver, _ in found):
             busy |= self._rewrite(drivers, kept, asked)
         return busy

@@ -15,6 +15,7 @@ from marble.model.machine import HealingMachine
 from marble.raft.core import Raft
 from marble.replica.jobs import Log
 from marble.replica.snapshot_policy import SnapshotPolicy
+from marble.types import INDEX_MAX
 
 TAIL_BYTES_MIN: Final = 64 * 1024 * 1024
 """What of the log stays behind a snapshot for the other members, however small the state is: what they write in a moment, and
@@ -81,7 +82,7 @@ class LogPurger:
             end = min(end, pinned)
         # A tail of a few large entries may be more than what is worth keeping.
         low, high = max(end, log.first_index - 1), index if pinned is None else min(index, pinned)
-        end = min(max(end, self._within(tail_bytes, low, high)), self._unfollowed())
+        end = min(max(end, self._within(tail_bytes, low, high)), self._unfollowed(), self.staged_after)
         end = max(end, min(self._owed, high))
         if end < log.first_index:
             return False
@@ -110,6 +111,11 @@ class LogPurger:
             return index
         old = self._outcomes.before(policy.changes_age_s) if policy.changes_age_s else 0
         return max(old, self._within(policy.changes_bytes, self._raft.log.first_index - 1, index))
+
+    @property
+    def staged_after(self) -> int:
+        """See `TableMachine.staged_after`."""
+        return self._machine.staged_after if isinstance(self._machine, TableMachine) else INDEX_MAX
 
     @property
     def state_bytes(self) -> int:

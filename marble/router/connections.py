@@ -68,11 +68,14 @@ class GroupTables(Protocol):
     def scan(self, table: TableInfo, request: ScanRequest) -> Batches:
         """The rows of one state of the table, in key order."""
 
-    def count_rows(self, table: TableInfo, consistency: str) -> int | None:
-        """None: the rows must be counted by a scan."""
+    def count_rows(self, table: TableInfo, consistency: str) -> tuple[int | None, int]:
+        """The number of rows, or None if they must be counted by a scan; and the log index of that state."""
 
-    def hold(self, tables: Sequence[TableInfo], query: ExitStack) -> Read:
-        """Scans the present state of `tables` (linearizable), until `query` ends."""
+    def hold(self, tables: Sequence[TableInfo], query: ExitStack, moment: int | None = None) -> Read:
+        """Scans the present state of `tables` (linearizable), or that at the timestamp `moment`, until `query` ends."""
+
+    def get_at_moment(self, table: TableInfo, keys: pa.RecordBatch, time_us: int) -> tuple[pa.RecordBatch, int]:
+        """As `get_many`, of the state at a timestamp. Only the leader knows that."""
 
     def announce_moment(self, table: str, time_us: int) -> None:
         """Tell the leader to keep the state at the timestamp `time_us` for a later scan."""
@@ -130,8 +133,8 @@ class Replica(GroupTables, Protocol):
 
     def get_each(
         self, asked: Sequence[tuple[Self, TableInfo, pa.RecordBatch]], consistency: str
-    ) -> list[pa.RecordBatch | None]:
-        """The rows of several replicas, with one ReadIndex message. None for one that cannot answer at once."""
+    ) -> list[tuple[pa.RecordBatch, int] | None]:
+        """As `get_many` of several replicas, with one ReadIndex message. None for one that cannot answer at once."""
 
     def scan_each(self, asked: Sequence[tuple[Self, TableInfo, ScanRequest]], consistency: str) -> list[Batches | None]:
         """The same for scans of present states."""

@@ -73,6 +73,9 @@ class Group:
         self.changes = WriteQueue(self._connect, nodes.tasks.watch, nodes.timeout_s)
         self.control = WriteQueue(self._connect, nodes.tasks.watch, nodes.timeout_s, ordered=False)
         """For leases and the steps of two-phase commit, which must pass changes that wait for a row lock."""
+        self.stages = WriteQueue(self._connect, nodes.tasks.watch, nodes.timeout_s)
+        """For the stages of transactions, which keep their order and never wait for a lock."""
+        self._queues = self.changes, self.control, self.stages
         self._remote: dict[None, Remote] = {}
 
     @cached_property
@@ -121,6 +124,15 @@ class Group:
             raise
         with within(begun + timeout_s - time.monotonic()):
             return self._read_remote(read)
+
+    def read_at_leader[T](self, read: Callable[[GroupTables], T]) -> T:
+        """As `read`, for the state at a timestamp."""
+        if self.host is None or self.remote is None or self.host.is_alone(self.number):
+            return self.read(read)
+        if (leader := self.host.leader(self.number)) is not None:
+            with contextlib.suppress(NotLeaderError):
+                return read(leader)
+        return read(self.remote)
 
     def _read_remote[T](self, read: Callable[[GroupTables], T]) -> T:
         if self.remote is None:
@@ -301,16 +313,16 @@ class Group:
 
     @property
     def is_idle(self) -> bool:
-        return self.changes.is_idle and self.control.is_idle
+        return all(queue.is_idle for queue in self._queues)
 
     def refuse(self, error: MarbleError) -> None:
         """Fail all changes, now and later."""
-        self.changes.close(error)
-        self.control.close(error)
+        for queue in self._queues:
+            queue.close(error)
 
     def close_sessions(self) -> None:
         """They would also expire by themselves, so failures do not matter."""
-        for session in filter(None, (self.changes.session, self.control.session)):
+        for session in filter(None, (queue.session for queue in self._queues)):
             with contextlib.suppress(MarbleError):
                 if self.host is not None and self.host.leader(self.number) is not None:
                     self.host.close_session(self.number, session)

@@ -25,7 +25,7 @@ class GroupIndexes(int):
 
     def at(self, group: int) -> int:
         """That of `group`; 0, after which every row was written, if the call was not there."""
-        return self.by_group.get(group, 0)
+        return int(self.by_group.get(group, 0))
 
 
 def index_in[T](group: int, index: T, what: str) -> T | int:
@@ -37,7 +37,7 @@ def index_in[T](group: int, index: T, what: str) -> T | int:
             f"{what} is the index of a call that had nothing in this partition or table, and each counts its entries by itself: take "
             "one of a call that had"
         )
-    return index.by_group[group]
+    return index.at(group)
 
 
 def following(before: int, index: int) -> int:

@@ -12,11 +12,13 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
-from typing import Any, Final, Protocol
+from functools import partial
+from operator import attrgetter
+from typing import Any, Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
-from marble.errors import Reason, UnavailableError, UsageError
+from marble.errors import UnavailableError, UsageError
 from marble.model.alteration import names_agree
 from marble.model.batches import Batches, first_rows
 from marble.model.partition_tables import id_there
@@ -29,18 +31,11 @@ from marble.router.merging import merged, merged_if_few
 from marble.router.partitions import Catalog, TablePartitions
 from marble.router.pruning import pruned_by_hash, pruned_by_range
 from marble.router.route import GroupRoute
-from marble.router.tasks import CALLS_MAX
+from marble.router.snapshots import Cut, at_one_moment, each_at_moment
 from marble.runtime.deadlines import left_s, until
 
 CHOOSE: Final = 0
 """As the read timestamp of a scan: the same for all partitions, whichever it is."""
-
-MOMENT_AHEAD_US: Final = 20_000
-MOMENT_AHEAD_MAX_US: Final = 2_000_000
-"""How far ahead that is at first, and at most, if clocks differ or calls take long."""
-
-ANNOUNCE_US: Final = 1_200
-"""About how long it takes to tell one more partition of it."""
 
 TOGETHER_KEYS_MAX: Final = 16_384
 """So many keys are looked up in all partitions at once. For more, threads and messages of their own pay."""
@@ -57,6 +52,17 @@ class _Answer(Protocol):
     def schema(self) -> pa.Schema: ...
 
 
+class FoundRows(NamedTuple):
+    """The rows of one partition's keys, and the log index of their state."""
+
+    rows: pa.RecordBatch
+    at: int
+
+    @property
+    def schema(self) -> pa.Schema:
+        return self.rows.schema
+
+
 class PartitionReads:
     """Thread-safe."""
 
@@ -65,26 +71,60 @@ class PartitionReads:
         self._table = partitions.table
         self._catalog = catalog
 
-    def look_up(self, wanted: Mapping[int, pa.RecordBatch], consistency: str) -> list[pa.RecordBatch]:
+    def look_up(self, wanted: Mapping[int, pa.RecordBatch], consistency: str) -> list[FoundRows]:
         """The rows of each partition's keys."""
 
-        def read(number: int) -> pa.RecordBatch:
+        def read(number: int) -> tuple[pa.RecordBatch, int]:
             return self._partitions.part(number).get_many(wanted[number], consistency, None)
+
+        def read_at(moment: int, number: int) -> FoundRows:
+            part = self._partitions.part(number)
+            return FoundRows(
+                *part.group.read_at_leader(lambda at: at.get_at_moment(part.table, wanted[number], moment))
+            )
 
         def ask(remote: Remote, table: TableInfo, keys: pa.RecordBatch) -> Future[Any] | None:
             return remote.ask_rows(table, keys, consistency) if consistency == "linearizable" else None
 
-        def read_all() -> list[pa.RecordBatch]:
+        def read_all() -> list[FoundRows]:
             few = wanted if sum(keys.num_rows for keys in wanted.values()) <= TOGETHER_KEYS_MAX else {}
             found, asked, deadline = self._read_together(
                 few, consistency, ask, lambda replica, each: replica.get_each(each, consistency)
             )
-            found |= {number: got[0] for number, answer in asked.items() if (got := _result_by(deadline, answer))}
+            found |= {number: got for number, answer in asked.items() if (got := _result_by(deadline, answer))}
             left = [number for number in wanted if number not in found]
             found.update(zip(left, self._catalog.tasks.each(read, left), strict=True))
-            return [found[number] for number in wanted]
+            return [FoundRows(*found[number]) for number in wanted]
 
-        return [read(*wanted)] if len(wanted) == 1 else self._alike(read_all)
+        if len(wanted) == 1:
+            return [FoundRows(*read(*wanted))]
+        return self._snapshot([*wanted], consistency, read_all, attrgetter("at"), read_at)
+
+    def _snapshot[A: _Answer](
+        self,
+        numbers: Sequence[int],
+        consistency: str,
+        read_all: Callable[[], list[A]],
+        index_of: Callable[[A], int | None],
+        read_at: Callable[[int, int], A],
+    ) -> list[A]:
+        """What `read_all` finds in these partitions if that is one snapshot, or else what `read_at` finds in each at one timestamp."""
+
+        def present(cut: Cut) -> list[A]:
+            found = self._alike(read_all)
+            if consistency == "linearizable":
+                cut.add(dict(zip(map(self._table.group, numbers), map(index_of, found), strict=True)))
+            return found
+
+        return self._catalog.snapshots.read(present, lambda: self._at_one_moment(numbers, read_at))
+
+    def _at_one_moment[A: _Answer](self, numbers: Sequence[int], read_at: Callable[[int, int], A]) -> list[A]:
+        groups = {number: (self._partitions.part(number).group, self._table.name) for number in numbers}
+
+        def read_all(moment: int) -> list[A]:
+            return each_at_moment(self._catalog.tasks, moment, groups, partial(read_at, moment))
+
+        return self._alike(lambda: at_one_moment(groups[numbers[0]][0], len(groups), read_all))
 
     def _read_together[W, A, R](
         self,
@@ -160,27 +200,20 @@ class PartitionReads:
         )
 
     def _begin_scans(self, scans: Sequence[tuple[int, ScanRequest]], held: Held | None) -> list[Batches]:
-        """A timestamp that is to be chosen is a little ahead, so that each partition knows of it when it comes."""
-        moment = scans[0][1].moment
-        if moment != CHOOSE:
-            return self._alike(lambda: self._begin_at(dict(scans), held, moment))
-        ahead_us = max(MOMENT_AHEAD_US, ANNOUNCE_US * len(scans))
-        while True:
-            moment = int(self._partitions.part(scans[0][0]).group.status()["time_us"]) + ahead_us
-            try:
-                return self._begin_scans([(number, replace(each, moment=moment)) for number, each in scans], held)
-            except UsageError as error:
-                if error.reason is not Reason.TIMESTAMP_PASSED or ahead_us > MOMENT_AHEAD_MAX_US:
-                    raise
-            ahead_us *= 2
+        requests, first = dict(scans), scans[0][1]
 
-    def _begin_at(self, requests: Mapping[int, ScanRequest], held: Held | None, moment: int | None) -> list[Batches]:
-        """Few partitions learn of a timestamp by their scans, many by a call that does not wait for it."""
-        tasks, consistency = self._catalog.tasks, next(iter(requests.values())).consistency
+        def begin_at(moment: int, number: int) -> Batches:
+            return self._partitions.part(number).scan(replace(requests[number], moment=moment))
 
-        def announce(number: int) -> None:
-            part = self._partitions.part(number)
-            part.group.read(lambda tables: tables.announce_moment(part.table.name, moment or 0))
+        if first.moment == CHOOSE:
+            return self._at_one_moment([*requests], begin_at)
+        if held is not None or len(requests) == 1:
+            return self._alike(partial(self._begin, requests, held))
+        begin = partial(self._begin, requests, None)
+        return self._snapshot([*requests], first.consistency, begin, attrgetter("index"), begin_at)
+
+    def _begin(self, requests: Mapping[int, ScanRequest], held: Held | None) -> list[Batches]:
+        consistency = next(iter(requests.values())).consistency
 
         def begin(number: int) -> Batches:
             if number in asked:
@@ -188,18 +221,15 @@ class PartitionReads:
             part = self._partitions.part(number)
             return part.scan(requests[number]) if held is None else held(number, part, requests[number])
 
-        if moment is not None and len(requests) > CALLS_MAX:
-            tasks.each(announce, [*requests])
         found, asked, deadline = self._read_together(
-            requests if held is None and moment is None and len(requests) > 1 else {},
+            requests if held is None and len(requests) > 1 else {},
             consistency,
             lambda remote, table, request: remote.ask_scan(table, request),
             lambda replica, each: replica.scan_each(each, consistency),
         )
         found |= {number: scan.finish() for number, scan in asked.items() if _result_by(deadline, scan.answer)}
         left = [number for number in requests if number not in found]
-        at_once = moment is not None and len(requests) <= CALLS_MAX
-        found.update(zip(left, tasks.each(begin, left, at_once), strict=True))
+        found.update(zip(left, self._catalog.tasks.each(begin, left), strict=True))
         return [found[number] for number in requests]
 
     def _alike[A: _Answer](self, read: Callable[[], list[A]]) -> list[A]:

@@ -32,7 +32,8 @@ from marble.router.partial_outcomes import all_found, combined
 from marble.router.partition_reads import PartitionReads, refuse_index
 from marble.router.partitions import Catalog, TablePartitions
 from marble.router.pruning import pruned_by_hash
-from marble.router.route import Batching, KeysApartError, Route
+from marble.router.route import Batching, Route
+from marble.router.snapshots import Cut
 from marble.router.two_phase import GroupPart
 from marble.runtime.deadlines import in_time
 from marble.runtime.lazy_future import LazyFuture
@@ -62,6 +63,10 @@ class PartitionedRoute(Route):
 
     def change_rows(self, kind: EntryKind, rows: pa.RecordBatch) -> Pending:
         change: Pending
+        merges = kind is EntryKind.WRITE and bool(self.table.options.merge)
+        # A partition may refuse its part of a merge, and a retry of the whole would count the other parts twice.
+        if merges and (self.partitions.is_ranged or self.partitions.sole_number(rows) is None):
+            return self.in_order(self._catalog.change([TableChange(kind, self.table, rows)]), rows)
         if self.partitions.is_ranged:
             sending = self._while_keys_move(rows, self.partitions.split, partial(self._request, kind))
             return self.in_order(Procedure(sending, bytes_of_buffers(rows)), rows)
@@ -151,29 +156,14 @@ class PartitionedRoute(Route):
         return part is not None and part.is_prompt(consistency)
 
     @in_time
-    def get_many(self, keys: pa.RecordBatch, consistency: str, at_index: int | None) -> pa.RecordBatch:
-        refuse_index(self.table, at_index)
-
-        def read() -> pa.RecordBatch:
-            wanted, restored = self._by_partition(keys)
-            return restored(self.reads.look_up(wanted, consistency))
-
-        return self._catalog.key_routing.retried(self.table, read)
-
-    @in_time
-    def get_many_indexed(
-        self, keys: pa.RecordBatch, consistency: str, at_index: int | None
-    ) -> tuple[pa.RecordBatch, int]:
+    def get_many(self, keys: pa.RecordBatch, consistency: str, at_index: int | None) -> tuple[pa.RecordBatch, int]:
         refuse_index(self.table, at_index)
 
         def read() -> tuple[pa.RecordBatch, int]:
-            numbers = [*self.partitions.divide(keys).places]
-            if len(numbers) > 1:
-                raise KeysApartError(
-                    f"table {self.table.name!r}: these keys are in {len(numbers)} partitions, each with an index of its own"
-                )
-            rows, index = self.partitions.part(numbers[0]).get_many_indexed(keys, consistency, None)
-            return rows, self._index_of_look_ups({numbers[0]: index})
+            wanted, restored = self._by_partition(keys)
+            found = self.reads.look_up(wanted, consistency)
+            indexes = {number: each.at for number, each in zip(wanted, found, strict=True)}
+            return restored([each.rows for each in found]), self._index_of_look_ups(indexes)
 
         return self._catalog.key_routing.retried(self.table, read)
 
@@ -191,13 +181,16 @@ class PartitionedRoute(Route):
         return asked
 
     def ask_rows(self, keys: pa.RecordBatch, consistency: str) -> Future[Any] | None:
-        wanted, restored = self._by_partition(keys)
+        (wanted, restored), cut = self._by_partition(keys), self._catalog.snapshots.begin()
 
         def join(found: Mapping[int, tuple[pa.RecordBatch, int]]) -> tuple[pa.RecordBatch, int] | Literal[False]:
             batches = [rows for rows, _ in found.values()]
             if not all(rows.schema.equals(batches[0].schema) for rows in batches[1:]):
                 return False  # It is being altered.
-            return restored(batches), self._index_of_look_ups({number: at for number, (_, at) in found.items()})
+            index = self._index_of_look_ups({number: at for number, (_, at) in found.items()})
+            if consistency == "linearizable":
+                cut.add(index.by_group)
+            return restored(batches), index
 
         asked = {}
         with self._catalog.together() if len(wanted) > 1 else contextlib.nullcontext():
@@ -243,8 +236,18 @@ class PartitionedRoute(Route):
         return None
 
     def _count(self, numbers: Sequence[int], consistency: str) -> int | None:
-        counts = self._catalog.tasks.each(lambda number: self.partitions.part(number).count_rows(consistency), numbers)
-        return None if None in counts else sum(each for each in counts if each is not None)
+        def count(number: int) -> tuple[int | None, int]:
+            part = self.partitions.part(number)
+            return part.group.read(lambda tables: tables.count_rows(part.table, consistency), part.table, consistency)
+
+        def count_all(cut: Cut) -> int | None:
+            counts, indexes = zip(*self._catalog.tasks.each(count, numbers), strict=True)
+            if consistency == "linearizable":
+                cut.add(dict(zip(map(self.table.group, numbers), indexes, strict=True)))
+            return None if None in counts else sum(counts)
+
+        self._check_open()
+        return self._catalog.snapshots.read(count_all, lambda: None)
 
 
 def _of_ranges(change: TableChange, ranges: KeyRanges) -> dict[int, TableChange]:

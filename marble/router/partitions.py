@@ -10,16 +10,19 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
+from marble._core.router import Pending
 from marble._core.rows import KeyCodec
 from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.model.key_ranges import KeyRanges
 from marble.model.partition_tables import as_there
 from marble.model.partitioning import Partitioning
+from marble.model.requests import TableChange
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
 from marble.router.group import Group
 from marble.router.key_routing import Divided, KeyRouting, divided
 from marble.router.route import GroupRoute
+from marble.router.snapshots import Snapshots
 from marble.router.tasks import Tasks
 from marble.runtime.deadlines import in_time, until, within
 
@@ -35,10 +38,12 @@ class Catalog(Protocol):
 
     tasks: Tasks
     key_routing: KeyRouting
+    snapshots: Snapshots
     timeout_s: float | None
     ready_s: float
 
     def group(self, number: int, voters: Sequence[int] = ()) -> Group: ...
+    def change(self, changes: Sequence[TableChange]) -> Pending: ...
     def find(self, name: str) -> TableInfo | None: ...
     def present(self, table: TableInfo) -> TableInfo: ...
     def ready(self, table: TableInfo, timeout_s: float = ...) -> None: ...

@@ -13,7 +13,6 @@ import pyarrow as pa
 from marble._core.plain import checked_keys, checked_table
 from marble._core.router import Pending, Request
 from marble._core.rows import PlainTable
-from marble.errors import UsageError
 from marble.model.batches import Batches
 from marble.model.changes import ChangesRequest
 from marble.model.requests import ScanRequest
@@ -22,10 +21,6 @@ from marble.router.connections import AskedKeys, Remote, Row
 from marble.router.group import Group
 from marble.router.subscription import Subscription
 from marble.types import EntryKind
-
-
-class KeysApartError(UsageError):
-    """One log index was wanted for keys that are in several partitions."""
 
 
 class Route(abc.ABC):
@@ -44,7 +39,7 @@ class Route(abc.ABC):
 
     @abc.abstractmethod
     def change_rows(self, kind: EntryKind, rows: pa.RecordBatch) -> Pending:
-        """A WRITE of `rows`, or a DELETE of these keys, that is not started yet. Each partition does its part as a whole."""
+        """A WRITE of `rows`, or a DELETE of these keys, that is not started yet. A merge is atomic over all partitions."""
 
     def in_order(self, change: Pending, rows: pa.RecordBatch) -> Pending:
         """`change`, which is about `rows` only, in order with the writes of their keys. A write queue does that by itself."""
@@ -65,14 +60,8 @@ class Route(abc.ABC):
         """See `marble.router.connections.GroupTables.get_row`."""
 
     @abc.abstractmethod
-    def get_many(self, keys: pa.RecordBatch, consistency: str, at_index: int | None) -> pa.RecordBatch:
-        """One row of `TableInfo.lookup_schema` for each key, all null where there is none."""
-
-    @abc.abstractmethod
-    def get_many_indexed(
-        self, keys: pa.RecordBatch, consistency: str, at_index: int | None
-    ) -> tuple[pa.RecordBatch, int]:
-        """As `get_many`, with the log index of the state that was read. Raises KeysApartError."""
+    def get_many(self, keys: pa.RecordBatch, consistency: str, at_index: int | None) -> tuple[pa.RecordBatch, int]:
+        """One row of `TableInfo.lookup_schema` for each key, all null where there is none; and the log index of that state."""
 
     @abc.abstractmethod
     def scan(self, request: ScanRequest) -> Batches: ...
@@ -91,7 +80,7 @@ class Route(abc.ABC):
 
     @abc.abstractmethod
     def ask_rows(self, keys: pa.RecordBatch, consistency: str) -> Future[Any] | None:
-        """The future of `get_many_indexed`, without blocking. None now, or False then: that must be called."""
+        """The future of `get_many`, without blocking. None now, or False then: that must be called."""
 
 
 class GroupRoute(Route):
@@ -131,23 +120,20 @@ class GroupRoute(Route):
         table, names = self.table, self.names
         return self.group.read(lambda tables: tables.get_row(table, names, key, consistency), table, consistency)
 
-    def get_many(self, keys: pa.RecordBatch, consistency: str, at_index: int | None) -> pa.RecordBatch:
-        return self.get_many_indexed(keys, consistency, at_index)[0]
-
-    def get_many_indexed(
-        self, keys: pa.RecordBatch, consistency: str, at_index: int | None
-    ) -> tuple[pa.RecordBatch, int]:
+    def get_many(self, keys: pa.RecordBatch, consistency: str, at_index: int | None) -> tuple[pa.RecordBatch, int]:
         self._check_open()
         table = self.table
         return self.group.read(lambda tables: tables.get_many(table, keys, consistency, at_index), table, consistency)
 
     def scan(self, request: ScanRequest) -> Batches:
         self._check_open()
+        if request.moment is not None:
+            return self.group.read_at_leader(lambda tables: tables.scan(self.table, request))
         return self.group.read(lambda tables: tables.scan(self.table, request), self.table, request.consistency)
 
     def count_rows(self, consistency: str) -> int | None:
         self._check_open()
-        return self.group.read(lambda tables: tables.count_rows(self.table, consistency), self.table, consistency)
+        return self.group.read(lambda tables: tables.count_rows(self.table, consistency), self.table, consistency)[0]
 
     def subscribe(self, request: ChangesRequest) -> Subscription:
         """The changes of tables of its group."""

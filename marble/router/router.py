@@ -15,17 +15,16 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from marble._core.router import Pending, Sequencer
+from marble._core.router import Pending, Procedure, Sequencer
 from marble.errors import MarbleError, OutcomeUnknownError, UnavailableError, UsageError
 from marble.model.alteration import Alteration, to_promise
-from marble.model.batches import Batches
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.leases import LeaseGoneError
 from marble.model.partition_tables import as_there, named_there
 from marble.model.partitioning import LOCAL_GROUP, Division
 from marble.model.refusals import is_dropped, table_dropped, table_unlisted
-from marble.model.requests import ScanRequest, TableChange, TableCondition
+from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo
 from marble.model.table_options import TableOptions
 from marble.router.connections import Cluster, Host, Read
@@ -37,6 +36,8 @@ from marble.router.key_routing import KeyRouting
 from marble.router.partitioned import PartitionedRoute
 from marble.router.partitions import READY_WAIT_S, TablePartitions
 from marble.router.route import GroupRoute, Route
+from marble.router.snapshots import Cut, Snapshots, at_one_moment
+from marble.router.staged import StagedTransaction, fits_entry
 from marble.router.subscription import Subscription
 from marble.router.tasks import Tasks
 from marble.router.transactions import TransactionPlan, is_partitioned
@@ -101,7 +102,8 @@ class Router:
         self._moving: dict[int, Sequencer] = {}
         self._dropped: set[int] = set()
         self._forgets_above = TABLES_FEW
-        self._decided_at: dict[int, float] = {}
+        self.decided_at: dict[int, float] = {}
+        self.snapshots = Snapshots()
         present = weakref.WeakMethod(self.present)  # Without a cycle, a database that is forgotten ends at once.
         self.key_routing = KeyRouting(lambda table: (present() or _gone)(table), self._closed, self.change_s)
         _live.add(self)
@@ -158,17 +160,33 @@ class Router:
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
-    def change(self, changes: Sequence[TableChange], conditions: Sequence[TableCondition] = ()) -> Pending:
+    def change(
+        self,
+        changes: Sequence[TableChange],
+        conditions: Sequence[TableCondition] = (),
+        staged: StagedTransaction | None = None,
+    ) -> Pending:
         """A transaction that is not started yet. It fails with ConditionError unless all `conditions` hold.
 
-        Its tables are all replicated, or all local.
+        Its tables are all replicated, or all local. `staged`: what `lock` has given for it.
         """
         if not is_partitioned(changes, conditions):
-            table = (changes or conditions)[0].table
-            return GroupPart(self._group_of(table.local), _Owner(self), [*changes], [*conditions]).request()
-        if len(changes) == 1 and not conditions and changes[0].apart:
+            group = self._group_of((changes or conditions)[0].table.local)
+            if staged is None and fits_entry(changes, conditions, self.entry_bytes_max):
+                return GroupPart(group, _Owner(self), [*changes], [*conditions]).request()
+        elif len(changes) == 1 and not conditions and changes[0].apart:
             return self.partitioned(changes[0].table).delete_range(changes[0])
-        return TransactionPlan(changes, conditions, self, self.partitioned, self.at_home, self._decided_at).pending()
+        return TransactionPlan(changes, conditions, self, staged).pending()
+
+    def lock(self, tables: Sequence[TableInfo]) -> StagedTransaction:
+        """Keep other writers out of `tables`, until the result is committed by `change` or aborted."""
+        staged = TransactionPlan((), (), self).lock(tables)
+        try:
+            self.run(Procedure(staged.begin()))
+        except BaseException:
+            staged.abandon()
+            raise
+        return staged
 
     def run(self, change: Pending) -> int:
         """Start `change` after the calling thread's earlier ones, and return its log index."""
@@ -213,28 +231,22 @@ class Router:
 
     # -- reads ---------------------------------------------------------------------------------------------------------
 
-    def hold(self, tables: Sequence[TableInfo], query: contextlib.ExitStack) -> Read:
-        """Scans the present state of `tables` until `query` ends. A partition is held from when it is first read."""
+    def snapshot[T](self, tables: Sequence[TableInfo], use: Callable[[Read], T]) -> T:
+        """What `use` returns, which scans one snapshot of `tables`. It must pass a `TornReadError` on, and is then called again."""
         self.check_open()
 
-        def hold_whole(local: bool) -> Read:
-            some = [table for table in whole if table.local == local]
-            return self._group_of(local).read(lambda there: there.hold(some, query))
+        def attempt(state: Cut | int) -> T:
+            with contextlib.ExitStack() as query:
+                held = HeldStates(tables, self.group_route, self.partitioned, query, state)
+                if isinstance(state, int):
+                    held.hold_all(self.tasks)
+                return use(held.scan)
 
-        whole = [table for table in tables if table.partitioning is None]
-        reads, held = {local: hold_whole(local) for local in {table.local for table in whole}}, HeldStates(query)
+        def at_moment() -> T:
+            groups = HeldStates(tables, self.group_route, self.partitioned, contextlib.ExitStack(), 0).groups()
+            return at_one_moment(next(iter(groups)), len(groups), attempt)
 
-        def scan(table: TableInfo, request: ScanRequest) -> Batches:
-            if table.partitioning is None:
-                return reads[table.local](table, request)
-            beside = [self.partitions(each) for each in tables if each.lies_with(table)]
-
-            def scan_part(number: int, part: GroupRoute, asked: ScanRequest) -> Batches:
-                return held.scan(part.group, part.table, asked, lambda: [each.part(number).table for each in beside])
-
-            return self.partitioned(table).reads.scan(request, scan_part)
-
-        return scan
+        return self.snapshots.read(attempt, at_moment)
 
     @in_time
     def subscribe(self, table: TableInfo, requests: Mapping[int, ChangesRequest]) -> dict[int, Subscription]:
@@ -415,6 +427,7 @@ class Router:
         for number in range(table.partitioning.count if with_groups and table.partitioning else 0):
             if (group := self._groups.get(table.group(number))) is not None and group.is_idle:
                 self._groups.pop(group.number, None)
+                self.snapshots.forget(group.number)
         return [*used.values()]
 
     def _forget_dropped(self) -> None:

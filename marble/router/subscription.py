@@ -13,10 +13,12 @@ import math
 import queue
 import time
 import weakref
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, Protocol
+
+import pyarrow as pa
 
 from marble.errors import MarbleError, UsageError
 from marble.model.changes import ChangesRequest, ChangeStep, FeedEnded, FetchKind
@@ -98,7 +100,16 @@ class Fetches[F: Fetch]:
         key: Hashable = object()
         if request.kind is FetchKind.STEP:
             ids = (info.id for info in request.tables)
-            key = group, request.since, request.until, request.spans, request.before, request.from_start, *ids
+            key = (
+                group,
+                request.since,
+                request.until,
+                request.spans,
+                request.before,
+                request.from_start,
+                request.resume,
+                *ids,
+            )
             known = self._known.get(key)
             if known is not None and (fetch := known()) is not None and fetch.error is None:
                 return fetch
@@ -173,6 +184,8 @@ class Subscription:
         self._fetch: Fetch | None = None
         self._is_awaited = False
         """Whether the subscriber has waited for `_fetch`. An error from before that may be out of date."""
+        self._pieces: list[ChangeStep] = []
+        """Of a staged transaction, until its last one has come."""
         self._closed = self.complete = False
         self.index = request.since
         first = request.first
@@ -222,8 +235,7 @@ class Subscription:
                     self._fetch, self._is_awaited = None, True
                 elif fetch.request.kind is FetchKind.HEAD:
                     self._end_at(fetch)
-                else:
-                    step = self._take(fetch)
+                elif not (step := self._take(fetch)).resume:
                     self._waker.armed.clear()
                     return step
             except MarbleError as error:
@@ -274,9 +286,10 @@ class Subscription:
             self.complete = True
             return None
         if index is None:
+            self._pieces = []
             asked = replace(request, since=None, snapshot=True, kind=FetchKind.SNAPSHOT)
         elif not self._is_due:
-            asked = replace(request, since=index, snapshot=False)
+            asked = replace(request, since=index, snapshot=False, resume=self._pieces[-1].resume if self._pieces else 0)
         elif prefetch:
             return None  # The end is fixed when the subscriber asks, so that it sees its own writes.
         else:
@@ -297,6 +310,10 @@ class Subscription:
     def _take(self, fetch: Fetch) -> ChangeStep:
         step = _result(fetch)
         self.index = step.index
+        if step.resume:
+            self._pieces.append(step)
+        elif self._pieces:
+            step, self._pieces = _joined([*self._pieces, step]), []
         if step.index is not None and len(fetch.tables) < len(self._request.tables):
             left = tuple(info for info in self._request.tables if info.id in fetch.tables)
             self._request = replace(self._request, tables=left)
@@ -325,6 +342,12 @@ class Subscription:
             self.close()
         else:
             raise error
+
+
+def _joined(pieces: Sequence[ChangeStep]) -> ChangeStep:
+    tables = dict.fromkeys(id_ for piece in pieces for id_ in piece.batches)
+    batches = {id_: pa.concat_batches([each.batches[id_] for each in pieces if id_ in each.batches]) for id_ in tables}
+    return replace(pieces[-1], batches=batches)
 
 
 def _block(woken: queue.SimpleQueue[None], timeout_s: float | None) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -46,6 +47,18 @@ class Tasks:
         self._lock = threading.Lock()
         self._watched: list[WriteQueue] = []
         self._delayed: set[Callable[[], object]] = set()
+
+    # Transactions take time, timers and random numbers from here, so that the simulator can run them.
+    now = staticmethod(time.monotonic)
+
+    def after(self, action: Callable[[], object], delay_s: float) -> None:
+        later.call(action, delay_s)
+
+    def cancel(self, action: Callable[[], object]) -> None:
+        later.cancel(action)
+
+    def transaction_number(self) -> int:
+        return secrets.randbits(63) + 1
 
     def each[N, T](self, act: Callable[[N], T], items: Sequence[N], at_once: bool = False) -> list[T]:
         """What `act` gives for each item, several at a time or all `at_once`. Raises the first error."""

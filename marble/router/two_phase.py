@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import json
 import math
-import secrets
-import time
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-import pyarrow as pa
-
 from marble._core.router import Fanout, Pending, Request
-from marble.config.cluster import ENTRY_BYTES_MAX
-from marble.errors import ConditionError, MarbleError, UnavailableError, UsageError
+from marble.errors import ConditionError, MarbleError, UnavailableError
 from marble.lsm import payload
-from marble.model.joint_changes import Answer, JointStep, StepKind, Steps, carried_out, order_of
+from marble.model.joint_changes import LOCKING, Answer, JointStep, StepKind, Steps, carried_out, order_of
 from marble.model.leases import LEASES
 from marble.model.partitioning import FIRST_GROUP
 from marble.model.requests import TableChange, TableCondition
@@ -46,22 +41,19 @@ class GroupPart:
         kind, body = payload.encode_together(self.changes, self.conditions)
         mark = None if group.number < FIRST_GROUP else lambda index: GroupIndexes.of({group.number: index})
         return Request(
-            group.changes,
-            kind,
-            self._newest_table(),
-            _sendable(body),
-            self.route,
-            None,
-            group.number,
-            mark,
-            conditional,
+            group.changes, kind, self._newest_table(), body, self.route, None, group.number, mark, conditional
         )
 
     def step(self, step: JointStep) -> Request:
-        judges = step.kind in (StepKind.HOLD, StepKind.DECIDE)
+        judges = step.kind in (*LOCKING, StepKind.DECIDE, StepKind.STAGE)
         changes = self.changes if judges or step.kind is StepKind.MAKE else ()
         kind, body = payload.encode_together(changes, self.conditions if judges else (), step)
-        return Request(self.group.control, kind, self._newest_table(), _sendable(body), self.route)
+        queue = self.group.stages if step.kind is StepKind.STAGE else self.group.control
+        return Request(queue, kind, self._newest_table(), body, self.route)
+
+    def bare(self) -> GroupPart:
+        """For steps that carry no rows."""
+        return GroupPart(self.group, self.route)
 
     def confirm(self) -> None:
         """Raise UnavailableError unless a read shows that the group has a majority."""
@@ -75,59 +67,79 @@ class GroupPart:
         return max([newest, *(each.table.id for each in self.conditions if each.table is not LEASES)])
 
 
-def _sendable(body: pa.Buffer) -> pa.Buffer:
-    """Refuses what no node accepts. A node drops so large a message unread, which would leave the outcome unknown."""
-    if body.size > ENTRY_BYTES_MAX:
-        raise UsageError(
-            f"the transaction has {body.size:,} bytes, more than max_entry_size, which is {ENTRY_BYTES_MAX:,} at most: nothing "
-            "was sent; split it"
-        )
-    return body
+class Coordinator:
+    """Takes the steps of one transaction.
 
-
-def commit_all(
-    parts: Mapping[int, GroupPart], decided_at: dict[int, float], tasks: Tasks
-) -> Generator[Pending, None, int]:
-    """The steps that make all groups commit their `parts`, or none. Returns the log indexes at which they did.
-
-    `decided_at` keeps from call to call when each group last decided (``time.monotonic()``).
-
-    Raises
-    ------
-    ConditionError
-        A condition does not hold.
-    OutcomeUnknownError
-        Whether all commit or none is not known.
-    MarbleError
-        What one group answered; none has committed.
+    Parameters
+    ----------
+    parts
+        By group. The last in `order_of` decides.
+    decided_at
+        Keeps from one transaction to the next when each group last decided, by `Tasks.now`.
     """
-    # Rows that are locked for a deciding group that is away stay locked until it is back.
-    decides = max(parts, key=order_of)
-    while time.monotonic() - decided_at.get(decides, -math.inf) > FRESH_S:
-        yield (confirmed := tasks.call(parts[decides].confirm))
-        if not isinstance(confirmed.error, UnavailableError) or not (yield from _pause(tasks)):
-            confirmed.result()
-            break
-    committed: dict[int, int] = {}
-    while True:
-        protocol = carried_out(secrets.randbits(63) + 1, parts)
+
+    def __init__(self, parts: Mapping[int, GroupPart], decided_at: dict[int, float], tasks: Tasks) -> None:
+        self.parts = parts
+        self.decides = max(parts, key=order_of)
+        self._decided_at = decided_at
+        self._tasks = tasks
+        self._committed: dict[int, int] = {}
+
+    @property
+    def index(self) -> int:
+        """The log indexes at which the groups have committed."""
+        if max(self.parts) < FIRST_GROUP:
+            return self._committed[self.decides]
+        return GroupIndexes.of(self._committed)
+
+    def commit(self) -> Generator[Pending, None, int]:
+        """Have all groups commit their parts, or none. Returns `index`.
+
+        Raises
+        ------
+        ConditionError
+            A condition does not hold.
+        OutcomeUnknownError
+            Whether all commit or none is not known.
+        MarbleError
+            What one group answered; none has committed.
+        """
+        yield from self.confirm()
+        while not (yield from self.run(carried_out(self._tasks.transaction_number(), self.parts))):
+            if not (yield from _pause(self._tasks)):
+                raise took_too_long()
+        return self.index
+
+    def confirm(self) -> Generator[Pending]:
+        """Make sure that the deciding group is there. Rows that are locked for one that is away stay locked until it is back."""
+        while self._tasks.now() - self._decided_at.get(self.decides, -math.inf) > FRESH_S:
+            yield (confirmed := self._tasks.call(self.parts[self.decides].confirm))
+            if not isinstance(confirmed.error, UnavailableError) or not (yield from _pause(self._tasks)):
+                confirmed.result()
+                break
+
+    def run[T](
+        self, protocol: Generator[Steps, Sequence[Answer], T], parts: Mapping[int, GroupPart] | None = None
+    ) -> Generator[Pending, None, T]:
+        """Take the steps of `protocol`, with other `parts` if they are given, and return its result."""
+        parts = parts or self.parts
         try:
             steps = next(protocol)
             while True:
-                taken = yield from _take(parts, steps, tasks)
-                for (group, step), request in zip(steps, taken, strict=True):
+                taken = [*zip(steps, (yield from _take(parts, steps, self._tasks)), strict=True)]
+                for (group, step), request in taken:
                     if request.error is None and step.kind is StepKind.DECIDE:
-                        decided_at[group] = time.monotonic()
-                    if request.error is None and step.kind is not StepKind.HOLD:
-                        committed[group] = request.result()
-                steps = protocol.send(
-                    [_answer(each, parts[group]) for (group, _), each in zip(steps, taken, strict=True)]
-                )
+                        self._decided_at[group] = self._tasks.now()
+                    if request.error is None and step.kind in (StepKind.DECIDE, StepKind.MAKE):
+                        self._committed[group] = request.result()
+                steps = protocol.send([answer_of(request, parts[group]) for (group, _), request in taken])
         except StopIteration as end:
-            if end.value:
-                return GroupIndexes.of(committed)
-        if not (yield from _pause(tasks)):
-            raise UnavailableError("the transaction took too long, and nothing of it was done: retry")
+            result: T = end.value
+            return result
+
+
+def took_too_long() -> UnavailableError:
+    return UnavailableError("the transaction took too long, and nothing of it was done: retry")
 
 
 def _take(parts: Mapping[int, GroupPart], steps: Steps, tasks: Tasks) -> Generator[Pending, None, list[Request]]:
@@ -150,7 +162,7 @@ def _pause(tasks: Tasks) -> Generator[Pending, None, bool]:
     return pause.error is None
 
 
-def _answer(request: Request, part: GroupPart) -> Answer:
+def answer_of(request: Request, part: GroupPart) -> Answer:
     if isinstance(request.error, ConditionError):
         return _renumbered(request.error, part.numbers)
     if isinstance(request.error, MarbleError):

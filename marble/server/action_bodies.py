@@ -44,6 +44,7 @@ class AnnounceMoment(Message):
 
 class HoldTables(Message):
     ids: set[Unsigned]
+    moment: Unsigned | None = None
 
 
 class Token(Message):

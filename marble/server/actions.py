@@ -321,15 +321,15 @@ class Actions:
         return b"{}"
 
     def _hold_tables(self, context: Any, body: bytes | pa.Buffer) -> bytes:
-        ids = decode_json(body, action_bodies.HoldTables, "hold_tables", wire.TICKET_BYTES_MAX).ids
+        asked = decode_json(body, action_bodies.HoldTables, "hold_tables", wire.TICKET_BYTES_MAX)
         self._confirm()
         catalog = self._machine.catalog
         # What is gone or forbidden is told by a read of it, which a query may never come to.
-        readable = [id_ for id_ in ids if catalog.has(id_) and may(context, Access.READ, catalog.get(id_).name)]
-        views = [*self._backend.views(readable).values()]
+        readable = [id_ for id_ in asked.ids if catalog.has(id_) and may(context, Access.READ, catalog.get(id_).name)]
+        views = [*self._backend.views(readable, moment=asked.moment).values()]
         if context.is_cancelled():
             raise UnavailableError("the caller has stopped waiting, and could not release the tables")
-        token = self._node.held_views.hold(self._group, views, time.monotonic())
+        token = self._node.held_views.hold(self._group, views, time.monotonic(), asked.moment)
         index = views[0].index if views else self._machine.applied_index
         return json_values.encode_json({"index": index, "token": token})
 

@@ -16,7 +16,7 @@ from marble.errors import InvariantError, MarbleError, UnavailableError, UsageEr
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.alteration import check_filled
-from marble.model.joint_changes import StepKind
+from marble.model.joint_changes import LOCKING, StepKind
 from marble.model.leases import LEASES
 from marble.model.refusals import too_large
 from marble.node.local_replica import LocalReplica
@@ -36,7 +36,9 @@ LEASE_BYTES_MAX: Final = 64 * 1024
 LEASE_WAIT_MAX_S: Final = 30.0
 """Of one call: its client may have gone."""
 
-CALLERS_STEPS: Final = frozenset({StepKind.HOLD, StepKind.DECIDE, StepKind.MAKE, StepKind.DROP})
+CALLERS_STEPS: Final = frozenset(
+    {*LOCKING, StepKind.STAGE, StepKind.SEAL, StepKind.DECIDE, StepKind.MAKE, StepKind.DROP}
+)
 
 _log = logging.getLogger("marble.server")
 
@@ -160,7 +162,7 @@ def _check_parts(context: Any, backend: LocalReplica, parts: list[payload.Condit
         if isinstance(part, payload.Condition):
             # Whether it holds, and the row with the error, tell what is in the table.
             demand(context, Access.READ, info.name)
-            payload.decode_condition(part, written)
+            payload.check_condition(part, written)
         else:
             demand(context, Access.WRITE, info.name)
             payload.check_operation(part, written)

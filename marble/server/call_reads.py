@@ -51,6 +51,8 @@ PRESENT_KEPT_US: Final = 2_000_000
 Scan = tuple[list[int], bytes, bytes | None, bool, int]
 """Columns by their places, the two ends of the keys, whether from the last one down, and how many rows at most."""
 
+Found = tuple[pa.RecordBatch | None, int, int]
+"""Rows, unless they must be read by a Flight call; and `index` and `joint_index` of their `TableView`."""
 
 _log = logging.getLogger("marble.server")
 
@@ -61,6 +63,7 @@ class Present(NamedTuple):
     """
 
     at: int
+    joint_index: int
     reader: Reader | None
     lower: bytes
     upper: bytes | None
@@ -111,6 +114,7 @@ class CallReads:
         soon = expired_until(info.schema, info.options, self._node.time_us(group) + PRESENT_KEPT_US)
         return Present(
             view.index,
+            view.joint_index,
             reader,
             span.lower,
             span.upper,
@@ -119,22 +123,22 @@ class CallReads:
         )
 
     @or_elsewhere
-    def find(self, group: int, table: int, keys: list[bytes], index: int) -> tuple[pa.RecordBatch | None, int]:
+    def find(self, group: int, table: int, keys: list[bytes], index: int) -> Found:
         view = self._view(group, table, index)
         wanted = KeyCodec(view.info.key_schema).decode(keys)
-        return None if holding(view.info, wanted) else view.get_many(wanted), view.index
+        return None if holding(view.info, wanted) else view.get_many(wanted), view.index, view.joint_index
 
     @or_elsewhere
-    def scan(self, group: int, table: int, asked: Scan, index: int) -> tuple[pa.RecordBatch | None, int]:
+    def scan(self, group: int, table: int, asked: Scan, index: int) -> Found:
         view = self._view(group, table, index)
-        return None if view.info.held or view.is_restoring else _scan(view, *asked), view.index
+        return None if view.info.held or view.is_restoring else _scan(view, *asked), view.index, view.joint_index
 
     @or_elsewhere
-    def scan_index(self, group: int, table: int, ticket: bytes, index: int) -> tuple[pa.RecordBatch | None, int]:
+    def scan_index(self, group: int, table: int, ticket: bytes, index: int) -> Found:
         view = self._view(group, table, index)
         if view.info.held or view.is_restoring:
-            return None, view.index
-        return _scan_index(view, decode_ticket(ticket).request), view.index
+            return None, view.index, view.joint_index
+        return _scan_index(view, decode_ticket(ticket).request), view.index, view.joint_index
 
     @or_elsewhere
     def definition(self, group: int, name: bytes, index: int) -> bytes | None:

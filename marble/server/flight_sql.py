@@ -1,20 +1,19 @@
 """Flight SQL at the node's port: queries, changes, and what there is, for ADBC, JDBC and ODBC drivers.
 
-Rule 1: nothing is kept between calls. Statements travel in their handles and tickets, so that any node can go on with them.
-Rule 2: a query sees the tables that its caller may read, and no files. A change is one transaction, checked and relayed to the leader like
-any other; of a table with partitions, one for each.
+Nothing is kept between calls: statements travel in their handles and tickets, so that any node can go on with them. A query sees the
+tables that its caller may read, and no files. All that one call changes is one transaction, sent with the caller's own token.
 """
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import fnmatch
 import json
 import re
-import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, wraps
-from typing import Any, Concatenate, Final, cast
+from typing import Any, Concatenate, Final
 
 import pyarrow as pa
 import pyarrow.flight as flight
@@ -22,24 +21,27 @@ import pyarrow.flight as flight
 import marble.transport.wire.flight_sql as wire
 from marble.config.sql import SqlConfig
 from marble.database.rows import check_valid
-from marble.database.sql import described, ingest, read, run, run_each
-from marble.database.sql_attempts import UPDATE_ATTEMPTS, one_turn
+from marble.database.sql import Outcome, Statements, read
 from marble.database.values import pieces
-from marble.errors import ConditionError, MarbleError, OutcomeUnknownError, ProtocolError, UnavailableError, UsageError
+from marble.database.workspace import Workspace
+from marble.errors import MarbleError, OutcomeUnknownError, ProtocolError, UnavailableError, UsageError
 from marble.model.schema import TableInfo
 from marble.node.local_replica import LocalReplica
 from marble.node.status import versions
-from marble.router.router import Router
 from marble.server.caller_partitions import CallerPartitions
-from marble.server.ingestion import fitted, looked_ahead, target_of
-from marble.server.sql_caller import Act, Caller
+from marble.server.ingestion import checked_whole, fitted, target_of
 from marble.server.sql_transactions import ROLLBACK, Transactions, check_read_only
 from marble.sql.parameters import exact, parameter_names, parameter_schema, unknown_values
 from marble.sql.processes import Limits, QueryProcesses, limited_query
 from marble.sql.statements import columns_of, has_rows, is_query
+from marble.transport.port.authentication import authority, demand, may
+from marble.transport.security.tokens import Access
 from marble.transport.wire import json_values
 from marble.transport.wire import tables as tables_wire
 from marble.transport.wire.errors import Unsupported
+
+Act = Callable[[Any, str, bytes], bytes]
+"""Does an action of `marble.server.actions.ACTIONS` for a caller, at the leader if need be."""
 
 STATEMENT_BYTES_MAX: Final = 4 << 20
 """Of a statement with its parameters: they travel in a ticket."""
@@ -105,7 +107,7 @@ class FlightSql:
     backend
         The node and its tables.
     act
-        Makes changes.
+        Creates and drops tables.
     queries
         Runs the statements.
     partitions
@@ -218,7 +220,7 @@ class FlightSql:
             prepared_statement_handle=_handle(asked.query, None),
             is_update=not has_rows(asked.query),
         )
-        tables = {info.name: info.schema for info in self._caller(context).tables()}
+        tables = {info.name: info.schema for info in self._readable(context)}
         parameters = parameter_schema(asked.query, tables)
         if parameters.names:
             made.parameter_schema = parameters.serialize().to_pybytes()
@@ -228,8 +230,22 @@ class FlightSql:
 
     # -- statements ----------------------------------------------------------------------------------------------------
 
-    def _caller(self, context: Any) -> Caller:
-        return Caller(context, self._backend, self._act, self._partitions)
+    def _readable(self, context: Any) -> list[TableInfo]:
+        return [info for info in self._backend.tables() if not info.local and may(context, Access.READ, info.name)]
+
+    @contextlib.contextmanager
+    def _statements(self, context: Any) -> Iterator[Statements]:
+        def check_change(table: TableInfo) -> None:
+            demand(context, Access.WRITE, table.name)
+            # Rows that a caller could not send look like the end of its stream.
+            if context.is_cancelled():
+                raise UnavailableError("the statement was cancelled, and nothing was changed")
+
+        # A caller that came with a certificate has no token, and is authorized here alone.
+        token = next((value.decode() for _, value in authority(context)), None)
+        with self._partitions.of(token) as router:
+            tables, directory = partial(self._readable, context), self._backend.node.directory
+            yield Statements(router, tables, limited_query, RETURNED_BYTES_MAX, check_change, directory)
 
     def _changed(self, context: Any, text: str, rows: pa.Table | None) -> int:
         """Run a statement, and return how many rows it wrote; -1 where that is not known."""
@@ -239,30 +255,28 @@ class FlightSql:
         return self._run_counting(context, text, rows)[0]
 
     def _run_counting(self, context: Any, text: str, rows: pa.Table | None) -> tuple[pa.Table, int]:
-        """Run a statement, once for each row of parameters; changes are all made at one index."""
-        with one_turn(self._backend) as turn:
-            for left in reversed(range(UPDATE_ATTEMPTS)):
-                with self._caller(context) as caller:
-                    backend = cast(Router, caller)
-                    if rows:
-                        found = run_each(backend, text, rows, limited_query, RETURNED_BYTES_MAX, caller.apart)
-                    else:
-                        found = [run(backend, text, None, limited_query, RETURNED_BYTES_MAX, caller.apart)]
-                    returns = not is_query(text) and has_rows(text)
-                    if returns:
-                        _handle("", pa.concat_tables(found))  # It must fit before anything is done.
-                    count = caller.rows_written
-                    try:
-                        index = caller.flush()
-                        break
-                    except ConditionError:
-                        # Another writer was faster: the new values are computed again.
-                        turn.overtaken()
-                        if left == 0:
-                            raise
-        if index is not None and not returns:
-            return pa.table([[index]], schema=_CHANGED), count
-        return (found[0] if len(found) == 1 else pa.concat_tables(found)), count
+        """Run a statement, once for each row of parameters. All changes are one transaction."""
+
+        def change(work: Workspace) -> list[Outcome]:
+            outcomes = statements.change_each(work, text, rows)
+            if has_rows(text):
+                _handle(
+                    "", pa.concat_tables(each.returned for each in outcomes)
+                )  # It must fit before anything is done.
+            return outcomes
+
+        with self._statements(context) as statements:
+            if is_query(text):
+                each = zip(*rows.columns, strict=True) if rows else [None]
+                return pa.concat_tables(statements.run(text, row) for row in each), 0
+            outcomes, index = statements.atomically(change)
+        counts = [each.row_count for each in outcomes]
+        found = (
+            pa.concat_tables(each.returned for each in outcomes)
+            if has_rows(text)
+            else pa.table([[index]], schema=_CHANGED)
+        )
+        return found, -1 if min(counts) < 0 else sum(counts)
 
     def _schema(self, context: Any, name: str, command: Any) -> pa.Schema:
         if name in ("CommandStatementQuery", "CommandPreparedStatementQuery"):
@@ -279,36 +293,39 @@ class FlightSql:
     def _described(self, context: Any, text: str, rows: pa.Table | None) -> pa.Schema:
         """The columns of a statement, which is not run."""
         parameters = exact([column[0] for column in rows.columns]) if rows else unknown_values(parameter_names(text))
-        if not is_query(text):
-            with self._caller(context) as caller:
-                return described(cast(Router, caller), text, parameters, limited_query)
-        with self._caller(context) as caller:
-            ask = partial(read, cast(Router, caller), caller.tables(), parameters=parameters, ask=limited_query)
+        with self._statements(context) as statements:
+            if not is_query(text):
+                return statements.described(text, parameters)
+            ask = partial(read, statements.router, statements.tables(), parameters=parameters, ask=limited_query)
             return columns_of(text, ask)
 
     def _ingest(self, context: Any, asked: Any, reader: Any) -> int:
-        """Insert a stream of rows into a table. Each batch takes effect as a whole."""
+        """Insert a stream of rows into a table, in one transaction."""
         check_read_only(asked, None)
-        target = target_of(asked, reader.schema, self._caller(context).tables(), self._backend.machine.tables())
-        info, count = target.info, 0
-        rows = fitted(reader, info, self._backend.node.options.entry_bytes_max)
-        if target.creation is not None:
-            rows = looked_ahead(rows, info)
-            if context.is_cancelled():
-                # What the caller could not send looks like the end of the rows.
-                raise UnavailableError(f"the rows for table {info.name!r} were broken off, and nothing was changed")
-            self._transactions.ingested(context.peer())
-            info = self._made(context, info.name, target.creation, target.replaces)
-        with self._caller(context) as caller:
+        target = target_of(asked, reader.schema, self._readable(context), self._backend.machine.tables())
+        info, counts = target.info, []
+
+        def counted(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+            for batch in batches:
+                counts.append(batch.num_rows)
+                yield batch
+
+        rows: Iterable[pa.RecordBatch] = counted(fitted(reader, info, self._backend.node.options.entry_bytes_max))
+        with self._statements(context) as statements:
+            if target.creation is not None:
+                statements.check_change(info)
+                rows = checked_whole(rows, info, statements.spill_directory)
+                statements.check_change(info)
+                self._transactions.ingested(context.peer())
+                info = self._made(context, info.name, target.creation, target.replaces)
             try:
-                for batch in rows:
-                    ingest(cast(Router, caller), info, batch, caller.apart)
-                    caller.flush()
-                    count += batch.num_rows
-            finally:
-                if caller.has_changed or isinstance(sys.exception(), OutcomeUnknownError):
-                    self._transactions.ingested(context.peer())
-        return count
+                statements.ingest(info, rows, replaces=target.replaces and target.creation is None)
+            except OutcomeUnknownError:
+                self._transactions.ingested(context.peer())
+                raise
+        if counts or target.replaces:
+            self._transactions.ingested(context.peer())
+        return sum(counts)
 
     def _made(self, context: Any, name: str, creation: bytes, replaces: bool) -> TableInfo:
         if replaces:
@@ -349,7 +366,7 @@ class FlightSql:
         fields += [pa.field(name, pa.string(), False) for name in ("table_name", "table_type")]
         there = _means_ours(asked) and (not asked.table_types or "TABLE" in asked.table_types)
         fits = _like(asked, "table_name_filter_pattern")
-        found = [info for info in self._caller(context).tables() if there and fits(info.name)]
+        found = [info for info in self._readable(context) if there and fits(info.name)]
         columns: list[list[Any]] = [[""] * len(found), [""] * len(found)]
         columns += [[info.name for info in found], ["TABLE"] * len(found)]
         if asked.include_schema:
@@ -368,7 +385,7 @@ class FlightSql:
                 pa.field("key_sequence", pa.int32(), False),
             ]
         )
-        tables = [info for info in self._caller(context).tables() if info.name == asked.table]
+        tables = [info for info in self._readable(context) if info.name == asked.table]
         rows = [("", "", info.name, column, None, place) for info in tables for place, column in enumerate(info.key, 1)]
         return pa.Table.from_pylist([dict(zip(schema.names, row, strict=True)) for row in rows], schema)
 

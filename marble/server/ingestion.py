@@ -1,21 +1,23 @@
 """Rows that a caller of Flight SQL ingests, and the table that is made for them if it is wanted.
 
-Rule 1: what can be refused is refused before a table is dropped or made: its definition, and as many of the first rows as are kept for
-that.
+A table is dropped or made only when its definition and all rows are known to be valid. A replacement with the same columns keeps the
+table, and is one transaction.
 """
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterator, Sequence
-from typing import Any, Final, NamedTuple
+import contextlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
 from marble.database.divisions import division_beside
 from marble.database.rows import check_valid, conform_rows
+from marble.database.spill import Spill
 from marble.database.sql_inserts import check_distinct
 from marble.database.values import as_column, pieces, storable, with_leaves
+from marble.database.workspace import TRANSACTION_BYTES_MAX, too_many_changes
 from marble.errors import UsageError
 from marble.lsm import payload
 from marble.model.partitioning import Division
@@ -24,9 +26,6 @@ from marble.model.schema import TableInfo, nearest
 from marble.model.table_options import DEFAULT_OPTIONS
 from marble.transport.wire import tables as wire
 from marble.types import EntryKind
-
-AHEAD_BYTES_MAX: Final = 16 << 20
-"""Of rows that are looked at before a table is dropped or made for them."""
 
 
 class Target(NamedTuple):
@@ -39,7 +38,7 @@ class Target(NamedTuple):
     creation
         The body of the action "create_table" that makes it; None if the rows go to a table that is there.
     replaces
-        Whether a table of this name must be dropped first.
+        Whether the rows of a table of this name must go: with the table itself if there is a ``creation``.
     """
 
     info: TableInfo
@@ -72,7 +71,13 @@ def target_of(asked: Any, schema: pa.Schema, tables: Sequence[TableInfo], every:
         return _made(_creation(asked.table, schema, key, None, None))
     try:
         beside = next((info for info in every if info.lies_with(there) and info.name != there.name), None)
-        return _made(_creation(asked.table, schema, key or there.key, there, beside), replaces=True)
+        made = _made(_creation(asked.table, schema, key or there.key, there, beside), replaces=True)
+        is_same = (made.info.schema, made.info.key, made.info.options.metadata) == (
+            there.schema,
+            there.key,
+            there.options.metadata,
+        )
+        return Target(there, None, replaces=True) if is_same else made
     except UsageError as error:
         raise UsageError(
             f"{error}. The table is as it was: mode 'replace' keeps its key, options and partitions. If it is to have others, drop it "
@@ -141,15 +146,14 @@ def _check_size(row: pa.RecordBatch, table: TableInfo, entry_bytes_max: int) -> 
             raise UsageError(f"table {table.name!r}: a row has {row.nbytes:,} bytes, more than fit in max_entry_size")
 
 
-def looked_ahead(rows: Iterator[pa.RecordBatch], table: TableInfo) -> Iterator[pa.RecordBatch]:
-    """`rows`, of which the first ones are here already: whatever is wrong with them has been raised."""
-    first: list[pa.RecordBatch] = []
-    nbytes = 0
-    for batch in rows:
-        first.append(batch)
-        nbytes += batch.nbytes
-        if nbytes >= AHEAD_BYTES_MAX:
-            break
-    if first and not table.options.merge:
-        check_distinct(table, pa.concat_batches([batch.select(table.key) for batch in first]))
-    return itertools.chain(first, rows)
+def checked_whole(rows: Iterable[pa.RecordBatch], table: TableInfo, directory: str | None) -> list[pa.RecordBatch]:
+    """All `rows`, which an empty `table` will take in one transaction. Many are kept in a file in `directory`."""
+    kept, nbytes = [], 0
+    with contextlib.closing(Spill(directory)) as spill:
+        for batch in rows:
+            if (nbytes := nbytes + batch.nbytes) > TRANSACTION_BYTES_MAX:
+                raise too_many_changes()
+            kept.append(spill.keep(batch, batch.nbytes))
+    if kept and not table.options.merge:
+        check_distinct(table, pa.concat_batches([batch.select(table.key) for batch in kept]))
+    return kept

@@ -31,7 +31,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 import pyarrow.flight as flight
@@ -286,7 +286,7 @@ class TablesService:
         if verb == wire.GET:
             meant = self._await_table(context)
             with self._streams.one():
-                self._look_up(name, meant, still, *_moment(rest), reader, writer)
+                self._look_up(name, meant, still, _state(rest), reader, writer)
         elif verb == wire.UPSERT_PARTS:
             wire.check_texts(reader.schema)
             with self._streams.one():
@@ -321,14 +321,11 @@ class TablesService:
         asked = decode_ticket(ticket.ticket)
         demand(context, Access.READ, asked.table)
         meant = self._await_table(context)
-        if asked.request.moment is not None:
-            view = self._backend.view_moment(check_table_name(asked.table), asked.request.moment)
-        else:
-            view = self._view(asked.table, asked.request.consistency, asked.request.at_index)
+        view = self._view(asked.table, asked.request.consistency, asked.request.at_index, asked.request.moment)
         self._backend.check_meant(view.info, meant)
         check_scan(view.info, asked.request.columns, None)
         reader = scan_view(view, asked.request, READ_BATCH_BYTES_MAX)
-        said = {wire.INDEX_KEY: view.index, wire.DEFINITION_KEY: view.info.id}
+        said = {wire.INDEX_KEY: view.index, wire.DEFINITION_KEY: view.info.id, wire.JOINT_KEY: view.joint_index}
         schema = reader.schema.with_metadata({key: wire.encode_index(number) for key, number in said.items()})
         return flight.GeneratorStream(schema, self._rows(reader))
 
@@ -337,8 +334,7 @@ class TablesService:
         name: str,
         meant: int | None,
         still: Callable[[], None],
-        consistency: str,
-        at_index: int | None,
+        state: _State,
         reader: Any,
         writer: Any,
     ) -> None:
@@ -350,7 +346,7 @@ class TablesService:
             keys = chunk.data
             if keys is None or keys.num_rows > KEYS_MAX:
                 raise UsageError(f"table {name!r}: look up 1 to {KEYS_MAX} keys with each batch")
-            view = self._view(name, consistency, at_index, keys)
+            view = self._view(name, state.consistency, state.at_index, state.moment, keys)
             self._backend.check_meant(view.info, meant)
             rows = view.get_many(conform_keys(keys, view.info))
             if schema is None:
@@ -358,7 +354,10 @@ class TablesService:
                 schema = rows.schema
             elif not schema.equals(rows.schema):
                 raise UnavailableError(f"table {name!r} was dropped and recreated meanwhile: open another stream")
-            writer.write_with_metadata(rows, pa.py_buffer(wire.encode_index(view.index)))
+            told = (
+                wire.encode_state(view.index, view.joint_index) if state.tells_joint else wire.encode_index(view.index)
+            )
+            writer.write_with_metadata(rows, pa.py_buffer(told))
 
     def _rows(self, reader: Batches) -> Iterator[pa.RecordBatch]:
         """The batches of a scan in messages of bounded size."""
@@ -392,7 +391,7 @@ class TablesService:
             return self._flight_sql(context).get_flight_info(context, descriptor)
         name, _, rest = _path(descriptor, (wire.GET,))
         demand(context, Access.READ, name)
-        meant, (consistency, at_index) = self._await_table(context), _moment(rest)
+        meant, (consistency, at_index, _, _) = self._await_table(context), _state(rest)
         view = self._view(name, consistency, at_index)
         self._backend.check_meant(view.info, meant)
         return self._info(view, ScanRequest(consistency=consistency, at_index=at_index))
@@ -423,16 +422,23 @@ class TablesService:
         locations = [flight.Location(f"{scheme}://{address}") for address in addresses]
         endpoint = flight.FlightEndpoint(encode_ticket(view.info.name, request), locations)
         descriptor = flight.FlightDescriptor.for_path(view.info.name)
-        return flight.FlightInfo(
-            view.info.schema, descriptor, [endpoint], -1 if view.is_restoring else view.row_count, -1
-        )
+        rows, told = -1 if view.is_restoring else view.row_count, wire.encode_state(view.index, view.joint_index)
+        return flight.FlightInfo(view.info.schema, descriptor, [endpoint], rows, -1, app_metadata=told)
 
     def _view(
-        self, name: str, consistency: str, at_index: int | None = None, keys: pa.RecordBatch | None = None
+        self,
+        name: str,
+        consistency: str,
+        at_index: int | None = None,
+        moment: int | None = None,
+        keys: pa.RecordBatch | None = None,
     ) -> TableView:
         check_table_name(name)
-        if at_index and (held := self._node.held_views.find(self._backend.group, name, at_index, time.monotonic())):
+        views, group = self._node.held_views, self._backend.group
+        if (at_index or moment) and (held := views.find(group, name, at_index, time.monotonic(), moment)):
             return held
+        if moment is not None:
+            return self._backend.views_at_moment([name], moment)[0]
         if consistency == "linearizable" and (at_index is None or at_index > self._machine.applied_index):
             self._confirm()
         if consistency == "linearizable" and at_index is None:
@@ -519,11 +525,21 @@ def _path(descriptor: flight.FlightDescriptor, verbs: Sequence[str]) -> tuple[st
     return name, verb, rest[1:]
 
 
-def _moment(rest: Sequence[str]) -> tuple[str, int | None]:
-    """Consistency and index out of what follows a "get"."""
+class _State(NamedTuple):
+    """Which state a read wants. ``tells_joint``: answers carry `wire.encode_state`."""
+
+    consistency: str
+    at_index: int | None = None
+    moment: int | None = None
+    tells_joint: bool = False
+
+
+def _state(rest: Sequence[str]) -> _State:
+    """What follows a "get" in a path: a consistency, and then a log index, "@" for the present, or "@" and a timestamp."""
     consistency = json_values.check_consistency(rest[0]) if rest else "linearizable"
-    if len(rest) < 2:
-        return consistency, None
-    if len(rest[1]) > 20 or not (rest[1].isascii() and rest[1].isdigit()) or int(rest[1]) > INDEX_MAX:
+    if len(rest) < 2 or rest[1] == "@":
+        return _State(consistency, tells_joint=len(rest) > 1)
+    digits = rest[1].removeprefix("@")
+    if len(digits) > 20 or not (digits.isascii() and digits.isdigit()) or int(digits) > INDEX_MAX:
         raise UsageError(f"the index of a read must be an integer below 2**63, not {rest[1][:80]!r}")
-    return consistency, int(rest[1])
+    return _State(consistency, int(digits)) if digits == rest[1] else _State(consistency, None, int(digits), True)

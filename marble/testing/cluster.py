@@ -43,6 +43,7 @@ from marble.testing.plan import Plan, SessionLimits, TableFiles, plan_for
 from marble.testing.report import Report
 from marble.testing.routed_writes import KEYS, RoutedWriter
 from marble.testing.stock import StockTraffic
+from marble.testing.transactions import Transactions
 from marble.testing.write_lines import LineWriter
 from marble.transport.wire.codec import Envelope
 from marble.types import Role
@@ -115,6 +116,7 @@ class Simulation:
         self.backups = Backups(context)
         self.partitioned = PartitionedTables(self.partitions, workload, self.seed)
         self.payments = Payments(self.partitions, workload)
+        self.transactions = Transactions(self.partitions)
         self.cluster_backups = ClusterBackups(self.partitions, self.partitioned, self._start_restored)
 
     def _start_restored(self, disks: Mapping[int, SimulatedFiles]) -> PartitionView:
@@ -411,6 +413,7 @@ class Simulation:
         self.partitions.check_catalogs()
         self.partitioned.check()
         self.payments.check()
+        self.transactions.check()
         for node in self.nodes.values():
             self.stock.look(node)
         for line in self.lines:

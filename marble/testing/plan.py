@@ -190,6 +190,8 @@ class Partitions:
     """Backups of the whole cluster, each restored into a new one; see `marble.testing.cluster_backups`."""
     payments: float = 0.0
     """Transactions over the partitions of a further table; see `marble.testing.payments`."""
+    transactions: int = 0
+    """Clients that run read-write transactions; see `marble.testing.transactions`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -531,6 +533,14 @@ PLANS: Final[dict[str, Plan]] = {
         _PLACEMENT,
         # The same faults, with transactions over partitions whose clients stall or disappear.
         replace(_PLACEMENT, name="payments", partitions=Partitions(hints=0.2, payments=40.0)),
+        # Read-write, staged and pipelined transactions, whose clients and leaders die.
+        replace(
+            _STEADY,
+            name="transactions",
+            process=ProcessFaults(0.1, 0.05, 2_000_000, blackouts=0, elections=0.1),
+            clocks=ClockFaults(drift=0, skew_us=20_000, jumps=0, pauses=0),
+            partitions=Partitions(transactions=4),
+        ),
         # And with backups of the whole cluster, from which new clusters start.
         replace(_PLACEMENT, name="cluster-backups", partitions=replace(_TABLES, backups=0.3)),
         # Ranges split while their keys are written and read all the time.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import inspect
 import threading
 from collections.abc import Callable, Iterator
@@ -14,11 +13,12 @@ import marble.aio
 
 
 class Loop:
-    """An event loop on a thread of its own. Each calling thread acts as one task, with its own context variables."""
+    """An event loop on a thread of its own. Each calling thread acts as one task."""
 
     def __enter__(self) -> Self:
         self._loop = asyncio.new_event_loop()
         self._callers = threading.local()
+        self._tasks: list[asyncio.Task[None]] = []
         self._thread = threading.Thread(target=self._loop.run_forever, name="contract-loop")
         self._thread.start()
         return self
@@ -26,10 +26,13 @@ class Loop:
     def __exit__(self, *_: object) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
+        for task in self._tasks:
+            task.cancel()
+        self._loop.run_until_complete(asyncio.wait(self._tasks))
         self._loop.close()
 
-    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call `function` on the loop and await its result. Calls start in the order of submission."""
+    def submit(self, function: Callable[..., Any], /, *args: Any, is_task: bool = False, **kwargs: Any) -> Future[Any]:
+        """Call `function` in the task of this thread, or in a new one that it starts, and await its result."""
         future: Future[Any] = Future()
 
         async def call() -> None:
@@ -39,8 +42,17 @@ class Loop:
             except BaseException as error:
                 future.set_exception(error)
 
-        context = vars(self._callers).setdefault("context", contextvars.Context())
-        self._loop.call_soon_threadsafe(lambda: self._loop.create_task(call(), context=context))
+        async def start() -> None:
+            self._tasks.append(asyncio.create_task(call(), eager_start=True))
+
+        async def serve(calls: asyncio.Queue[Any]) -> None:
+            while True:
+                await (await calls.get())()
+
+        if (calls := getattr(self._callers, "calls", None)) is None:
+            calls = self._callers.calls = asyncio.Queue()
+            self._loop.call_soon_threadsafe(lambda: self._tasks.append(self._loop.create_task(serve(calls))))
+        self._loop.call_soon_threadsafe(calls.put_nowait, start if is_task else call)
         return future
 
     def _wrap(self, value: Any) -> Any:
@@ -63,7 +75,7 @@ class Blocking:
 
     def write_async(self, data: object) -> Future[int]:
         """With asyncio, a write that the caller does not wait for is another task."""
-        return self._loop.submit(self.target.write, data)
+        return self._loop.submit(self.target.write, data, is_task=True)
 
     def __enter__(self) -> Any:
         return self.__aenter__()

@@ -43,7 +43,7 @@ def test_changes_of_several_tables_apply_in_order(db: marble.Database, create: C
         t.delete(table, [0, 6])
         t.write(stock, MUG)
         assert t.index is None
-        assert ids(table) == list(range(10)), "reads inside the block do not see its changes"
+        assert ids(table) == [1, 5, 9]
     assert t.index > 0
     assert [row["name"] for row in rows(table)] == ["x1", "new5", "x9"]
     assert rows(stock) == [INK, MUG, PEN]
@@ -266,7 +266,7 @@ def test_add_needs_a_number_and_a_row(db: marble.Database, create: Create, stock
         t.add(merged, "pen", {"count": 1})
     with pytest.raises(marble.ConditionError, match="mug"):
         transact(db, lambda t: t.add(stock, "pen", {"count": 1}), lambda t: t.add(stock, "mug", {"count": 1}))
-    with pytest.raises(marble.UsageError):
+    with pytest.raises(marble.ConditionError, match="there is no row"):
         transact(db, lambda t: t.delete(stock, "pen"), lambda t: t.add(stock, "pen", {"count": 1}))
     transact(db, lambda t: t.add(stock, "ink", {"count": 1}))
     assert rows(stock) == [INK, PEN]

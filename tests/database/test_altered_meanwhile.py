@@ -81,14 +81,14 @@ def before_a_read(
 ) -> None:
     """Of those by which a statement fetches the rows that it changes."""
     route = PartitionedRoute if table.partitions else GroupRoute
-    read, reads = route.get_many_indexed, iter(range(1000))
+    read, reads = route.get_many, iter(range(1000))
 
     def late(*given: Any) -> Any:
         if next(reads) == number:
             act()
         return read(*given)
 
-    monkeypatch.setattr(route, "get_many_indexed", late)
+    monkeypatch.setattr(route, "get_many", late)
 
 
 @pytest.mark.parametrize(
@@ -111,11 +111,10 @@ def test_a_change_begins_anew_and_loses_no_new_value(
     assert table.get(1) == {"id": 1, "a": 11, "b": 42, "c": "new"}
 
 
-def test_steps_that_are_done_are_not_made_again(
+def test_a_change_that_has_read_some_rows_begins_again(
     db: marble.Database, table: marble.Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql_changes, "ENTRY_ROWS_MAX", 1)
+    monkeypatch.setattr(sql_changes, "FIRST_ROWS", 1)
     before_a_read(monkeypatch, table, lambda: table.alter(add={"c": pa.string()}), 1)
-    with pytest.raises(marble.UsageError, match="was altered while the statement ran"):
-        db.sql("update t set b = b + 100 where a > 0")
-    assert sum(table.scan().to_table()["b"].to_pylist()) == 20 + 21 + 22 + 100
+    db.sql("update t set b = b + 100 where a > 0")
+    assert sum(table.scan().to_table()["b"].to_pylist()) == 20 + 21 + 22 + 300

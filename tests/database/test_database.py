@@ -51,21 +51,6 @@ def pairs(db: Database) -> Table:
     return table
 
 
-def test_who_writes_beside_a_transaction_is_warned(db: Database, table: Table) -> None:
-    with marble.open(":memory:") as elsewhere, db.transaction() as t:
-        other = elsewhere.create_table("other", SCHEMA, ["id"])
-        t.write(table, {"id": 1, "name": "a", "score": 1})
-        other.write({"id": 1, "name": "a", "score": 1})
-        for use, call in (
-            ("write", lambda: table.write({"id": 2, "name": "a", "score": 1})),
-            ("delete", lambda: table.delete(3)),
-            ("delete_range", lambda: table.delete_range(between=(5, 6))),
-        ):
-            with pytest.warns(UserWarning, match=rf"^table\.{use}\(\) takes effect at once"):
-                call()
-    table.delete(1)
-
-
 class TestRowsOfPython:
     def test_dicts_are_rows(self, table: Table) -> None:
         assert table.write({"id": 1, "name": "a", "score": 2}) > 0

@@ -72,8 +72,9 @@ def test_no_call_takes_it_for_zero(value: object, type_: pa.DataType) -> None:
                 lambda: t.require(table, 0, at_least={"n": value}),
                 lambda: table.get(value),
                 lambda: table.scan(between=(value, None)),
-                lambda: table.alter(add={"more": type_}, default={"more": value}),
             ):
                 with pytest.raises(UsageError, match="must be"):
                     call()
+        with pytest.raises(UsageError, match="must be"):
+            table.alter(add={"more": type_}, default={"more": value})
         assert table.scan().to_table().to_pylist() == [{"id": 0, "n": 1}]

@@ -31,7 +31,7 @@ def db(tmp_path_factory: pytest.TempPathFactory) -> Iterator[marble.Database]:
 def read(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     """The tables of each scan of the present state, and of each state that is held for several scans."""
     asked: list[list[str]] = []
-    scan, hold = GroupRoute.scan, Router.hold
+    scan, hold = GroupRoute.scan, Router.snapshot
 
     def scanned(self: GroupRoute, request: Any) -> Any:
         asked.append([self.table.name])
@@ -42,7 +42,7 @@ def read(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
         return hold(self, tables, query)
 
     monkeypatch.setattr(GroupRoute, "scan", scanned)
-    monkeypatch.setattr(Router, "hold", held)
+    monkeypatch.setattr(Router, "snapshot", held)
     return asked
 
 

@@ -149,7 +149,7 @@ class TestTransaction:
             t.delete("trips", (trips(5)[0]["city"], trips(5)[0]["at"]))
             t.write(offsets, pa.record_batch({"source": ["x"], "offset": [7]}))
             assert t.index is None
-            assert table.count_rows() > 5
+            assert table.count_rows() == 4
         assert found(table) == trips(5)[1:]
         assert found(offsets) == [{"source": "x", "offset": 7}]
         assert t.index == db.status()["applied_index"]

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import datetime as dt
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -16,8 +15,6 @@ import pytest
 import marble
 import marble.database.sql_changes as sql_changes
 from marble.commands.cli import main
-from marble.database import sql_attempts
-from marble.router.router import Router
 
 ORDERS = pa.schema(
     [
@@ -96,30 +93,13 @@ def test_a_row_that_changes_meanwhile_is_judged_again(db: marble.Database, monke
     assert [(row["id"], row["price"]) for row in rows(db) if row["id"] in (0, 3, 6)] == [(0, 0.0), (3, 101.0)]
 
 
-def test_large_changes_go_in_steps(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sql_changes, "ENTRY_ROWS_MAX", 4)
-    monkeypatch.setattr(sql_changes, "ENTRY_BYTES_MAX", 100)
+def test_rows_are_read_in_parts(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sql_changes, "FIRST_ROWS", 4)
+    monkeypatch.setattr(sql_changes, "READ_BYTES", 100)
     db.sql("update orders set price = price + 1 where id <> 4")
     assert [row["price"] for row in rows(db)] == [n + (n != 4) for n in range(9)]
     db.sql("delete from orders where price > 2")
     assert [row["id"] for row in rows(db)] == [0, 1]
-
-
-def test_a_change_that_ends_between_its_steps_is_not_called_undone(
-    db: marble.Database, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Who repeated it would add twice."""
-    make = sql_changes.make
-
-    def once(*given: Any) -> int | None:
-        if given[-1].made:
-            raise marble.UnavailableError("no leader: nothing was written")
-        return make(*given)
-
-    monkeypatch.setattr(sql_changes, "ENTRY_ROWS_MAX", 4)
-    monkeypatch.setattr(sql_changes, "make", once)
-    with pytest.raises(marble.OutcomeUnknownError, match="has changed some of its rows"):
-        db.sql("update orders set price = price + 1 where id <> 4")
 
 
 def test_a_column_called_at(db: marble.Database) -> None:
@@ -182,30 +162,12 @@ def test_returning(db: marble.Database) -> None:
 def test_threads_that_change_one_row_take_turns(
     db: marble.Database, monkeypatch: pytest.MonkeyPatch, text: str
 ) -> None:
-    read, attempts = sql_changes.read_rows, []
-    monkeypatch.setattr(sql_changes, "read_rows", lambda *args: attempts.append(1) or read(*args))
+    read, attempts = sql_changes.Asking.read, []
+    monkeypatch.setattr(sql_changes.Asking, "read", lambda *args: attempts.append(1) or read(*args))
     with ThreadPoolExecutor(30) as pool:
         list(pool.map(db.sql, [text] * 120))
     assert rows(db)[0]["price"] == 120
     assert 120 <= len(attempts) < 2.5 * 120
-
-
-def test_no_row_is_changed_twice_if_others_keep_writing(db: marble.Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    make, failures = sql_changes.make, []
-
-    def disturbed(router: Router, plans: Sequence[sql_changes.Plan], asking: sql_changes.Asking) -> int | None:
-        if any(8 in rows.column("id").to_pylist() for plan in plans for rows in plan.rows) and len(failures) < 3:
-            failures.append(sum(len(rows) for plan in plans for rows in plan.rows))
-            raise marble.ConditionError("somebody else wrote")
-        return make(router, plans, asking)
-
-    monkeypatch.setattr(sql_changes, "make", disturbed)
-    monkeypatch.setattr(sql_attempts, "UPDATE_ATTEMPTS", 3)
-    monkeypatch.setattr(sql_changes, "ENTRY_BYTES_MAX", 100)
-    with pytest.raises(marble.ConditionError, match="somebody else"):
-        db.sql("update orders set price = price + 10 where price >= 0")
-    assert failures == [1] * 3, "the last step has one row"
-    assert [row["price"] - row["id"] for row in rows(db)] == [10.0] * 8 + [0.0]
 
 
 @pytest.mark.parametrize(

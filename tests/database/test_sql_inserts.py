@@ -6,7 +6,6 @@ import random
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 
 import duckdb
 import pyarrow as pa
@@ -14,9 +13,7 @@ import pytest
 from server.cluster import eventually
 
 import marble
-from marble.database import sql_inserts
 from marble.errors import UsageError
-from marble.router.route import GroupRoute
 
 STOCK = pa.schema([("item", pa.string()), ("n", pa.int64()), ("place", pa.string())])
 
@@ -99,44 +96,20 @@ def test_a_wrong_row_among_many_is_found_before_any_is_written(db: marble.Databa
     assert rows(db) == before
 
 
-@pytest.mark.parametrize(("count", "error"), [(10, marble.UnavailableError), (100_000, marble.OutcomeUnknownError)])
-def test_an_insert_that_ends_between_its_entries_is_not_called_undone(
-    db: marble.Database, monkeypatch: pytest.MonkeyPatch, count: int, error: type[Exception]
-) -> None:
-    """Who repeated it would merge rows twice."""
-    change_rows = GroupRoute.change_rows
-
-    def all_but_the_last(self: GroupRoute, kind: int, batch: pa.RecordBatch) -> object:
-        if batch["n"][-1].as_py() == count - 1:
-            raise marble.UnavailableError("no leader")
-        return change_rows(self, kind, batch)
-
-    monkeypatch.setattr(GroupRoute, "change_rows", all_but_the_last)
-    with pytest.raises(error, match="no leader"):
-        db.sql("insert or replace into stock select range::text, range, null from range(?)", [count])
-    assert (len(rows(db)) > 2) == (error is marble.OutcomeUnknownError)
-
-
 def test_keys_that_are_equal_conflict_with_each_other(db: marble.Database) -> None:
     table = db.create_table("zeros", pa.schema([("x", pa.float64()), ("n", pa.int64())]), ["x"])
     found = db.sql("insert into zeros values (?, 1), (?, 2) on conflict do nothing returning n", [0.0, -0.0])
     assert found["n"].to_pylist() == [1] == table.scan().to_table()["n"].to_pylist()
 
 
-@pytest.mark.parametrize("clock_ahead_s", [0, 3600])
-def test_a_row_whose_time_is_over_is_no_conflict_although_nothing_was_written_since(
-    db: marble.Database, monkeypatch: pytest.MonkeyPatch, clock_ahead_s: int
-) -> None:
-    """The log's clock decides, not that of who asks."""
+def test_a_row_whose_time_is_over_is_no_conflict_although_nothing_was_written_since(db: marble.Database) -> None:
     schema = pa.schema({"id": pa.int64(), "n": pa.int64(), "seen": pa.timestamp("us", "UTC")})
-    ttl_s = 60 if clock_ahead_s else 0.05
-    table = db.create_table("once", schema, ["id"], ttl=ttl_s, ttl_column="seen", ttl_stamped=True)
+    table = db.create_table("once", schema, ["id"], ttl=0.05, ttl_column="seen", ttl_stamped=True)
     table.write({"id": 1, "n": 1})
     over_ns = time.time_ns() + 50_000_000
     eventually(lambda: time.time_ns() > over_ns, "the row's end")
-    monkeypatch.setattr(sql_inserts, "time", SimpleNamespace(time_ns=lambda: time.time_ns() + clock_ahead_s * 10**9))
     db.sql("insert into once (id, n) values (1, 2) on conflict do nothing")
-    assert table.scan(["n"]).to_table()["n"].to_pylist() == [1 if clock_ahead_s else 2]
+    assert table.scan(["n"]).to_table()["n"].to_pylist() == [2]
 
 
 @pytest.mark.parametrize(
@@ -203,9 +176,9 @@ def test_a_duplicate_key_is_named_and_changes_nothing(db: marble.Database, query
     assert rows(db) == [("ink", 1, "a"), ("pen", 2, "b")]
 
 
-@pytest.mark.parametrize(("count", "error"), [(10, marble.ConditionError), (100_000, marble.OutcomeUnknownError)])
+@pytest.mark.parametrize("count", [10, 100_000])
 def test_an_insert_never_overwrites_a_row_that_comes_meanwhile(
-    db: marble.Database, monkeypatch: pytest.MonkeyPatch, count: int, error: type[Exception]
+    db: marble.Database, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     stock, change, other = (
         db.table("stock"),
@@ -213,10 +186,10 @@ def test_an_insert_never_overwrites_a_row_that_comes_meanwhile(
         {"item": str(count - 1), "n": -1, "place": ""},
     )
     monkeypatch.setattr(type(db._router), "change", lambda *given: stock.write(other) and change(*given))
-    with pytest.raises(error, match="there is a row"):
+    with pytest.raises(marble.ConditionError, match="there is a row"):
         db.sql("insert into stock (item, n) select range::text, range from range(?)", [count])
     assert stock.get(other["item"]) == other
-    assert (stock.count_rows() > 3) == (error is marble.OutcomeUnknownError)
+    assert stock.count_rows() == 3
 
 
 def test_an_insert_into_a_table_with_merge_operators_merges(db: marble.Database) -> None:

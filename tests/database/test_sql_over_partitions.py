@@ -1,17 +1,15 @@
-"""A change by SQL does to partitions what it does to a plain table, by as many queries, and gives up in time."""
+"""A change by SQL does to partitions what it does to a plain table, by as many queries."""
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Mapping
 from datetime import timedelta
-from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
 
 import marble
-from marble.database import sql, sql_attempts
+from marble.database import sql
 from marble.sql.engine import Parameters, query
 from marble.sql.statements import ROW
 
@@ -47,19 +45,8 @@ def test_each_row_gets_its_own_values(text: str) -> None:
         with marble.open(":memory:") as db:
             table = db.create_table("t", ROWS.schema, ["id"], partitions=partitions)
             table.write(ROWS)
-            returned = sql.run(db._router, f"{text} returning *", None, ask)
+            returned = sql.Statements(db._router, db._router.tables, ask).run(f"{text} returning *", None)
             assert returned.num_rows
             return table.scan().to_table().to_pylist(), returned.sort_by("id").to_pylist(), len(asked)
 
     assert outcome(8) == outcome(None)
-
-
-@pytest.mark.parametrize(("timeout_s", "attempts"), [(5, 3), (None, sql_attempts.UPDATE_ATTEMPTS)])
-def test_attempts_end_with_the_time(monkeypatch: pytest.MonkeyPatch, timeout_s: float | None, attempts: int) -> None:
-    def overtaken() -> None:
-        raise marble.ConditionError("it was written", row={"id": 1})
-
-    monkeypatch.setattr(sql_attempts, "time", SimpleNamespace(monotonic=itertools.count(0, 2).__next__))
-    with pytest.raises(marble.ConditionError, match=f" {attempts} in all.*it was written") as caught:
-        sql_attempts.attempted(SimpleNamespace(timeout_s=timeout_s), overtaken)
-    assert caught.value.row == {"id": 1}

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble.database.sql import run
+from marble.database.sql import Statements
 from marble.errors import UsageError
 from marble.sql.engine import query, value_of
 from marble.sql.processes import Limits, QueryProcesses, limited_query
@@ -373,10 +373,10 @@ def test_an_internal_error_of_the_engine_ends_only_its_query(db: marble.Database
         if limited:
             stack.enter_context(queries.serving())
         for _ in range(2):  # The second time with a connection that was kept.
-            assert run(db._router, "select id from other", None, ask).num_rows == 0
+            assert Statements(db._router, db._router.tables, ask).run("select id from other", None).num_rows == 0
             with pytest.raises(UsageError):
-                run(db._router, "select v::varchar from t", None, ask)
-        assert run(db._router, "select id from t", None, ask).num_rows == 1
+                Statements(db._router, db._router.tables, ask).run("select v::varchar from t", None)
+        assert Statements(db._router, db._router.tables, ask).run("select id from t", None).num_rows == 1
 
 
 def test_returning_says_that_it_takes_no_parameters(db: marble.Database) -> None:

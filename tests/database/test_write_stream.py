@@ -127,7 +127,9 @@ class TestWriteStream:
 
     def test_the_note_names_the_earliest_that_failed(self, table: Table, held: HeldWrites) -> None:
         wrong = pa.RecordBatch.from_arrays([pa.nulls(1, pa.int64()), pa.array(["a"]), pa.array([0.0])], SCHEMA.names)
-        outcome = self.run(table, pa.Table.from_batches([people((1, "a", 0.0)), people((2, "a", 0.0)), wrong]))
+        outcome = self.run(
+            table, pa.RecordBatchReader.from_batches(SCHEMA, [people((1, "a", 0.0)), people((2, "a", 0.0)), wrong])
+        )
         self.await_calls(held, 2)
         held.complete(UnavailableError("later"))
         held.complete(2)
@@ -139,7 +141,9 @@ class TestWriteStream:
         wrong = pa.RecordBatch.from_arrays(
             [pa.nulls(1, pa.int64()), pa.array(["a"]), pa.array([0.0])], names=SCHEMA.names
         )
-        outcome = self.run(table, pa.Table.from_batches([people((1, "a", 0.0)), wrong, people((2, "a", 0.0))]))
+        outcome = self.run(
+            table, pa.RecordBatchReader.from_batches(SCHEMA, [people((1, "a", 0.0)), wrong, people((2, "a", 0.0))])
+        )
         self.await_calls(held, 1)
         held.complete(2)
         with pytest.raises(UsageError, match="is null in row 0") as caught:

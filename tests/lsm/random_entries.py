@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from decimal import Decimal
 from math import inf, nan
 from typing import Any
@@ -14,7 +15,7 @@ from marble._core.rows import KeyCodec
 from marble.lsm import payload
 from marble.lsm.machine import TableMachine
 from marble.model.alteration import Alteration
-from marble.model.conditions import COMPARING, ConditionKind
+from marble.model.conditions import COMPARING, ONLY_LOCKS, ConditionKind, ranges_batch
 from marble.model.joint_changes import JointStep, StepKind
 from marble.model.key_ranges import KeySpan
 from marble.model.leases import LEASES, LeaseAction, LeaseRequest
@@ -122,8 +123,19 @@ def condition(rng: random.Random, index: int) -> payload.Condition:
         )
         compared = pa.schema([KEYS.field(0), *(SCHEMA.field(name) for name in columns)])
         return payload.Condition(kind, table, rows(rng, compared), columns)
+    if kind is ConditionKind.RANGES_UNCHANGED:
+        ranges = [(rng.choice(ENDS), rng.choice([*ENDS, None])) for _ in range(rng.choice([1, 1, 3]))]
+        since = max(0, index - rng.randrange(30))
+        scanned = payload.encode_rows(ranges_batch(ranges, since + rng.randrange(5)))
+        return payload.Condition(kind, table, scanned, (), rng.choice([since] * 9 + [ONLY_LOCKS]))
     since = rng.randrange(index + 1) if kind is ConditionKind.UNCHANGED else 0
     return payload.Condition(kind, table, rows(rng, KEYS), (), since)
+
+
+def encoded(parts: Sequence[Any], step: JointStep | None = None) -> pa.Buffer:
+    """The payload of an entry with these conditions and operations, in any order."""
+    rows = [(each.kind, each.table, each.payload, each.columns, getattr(each, "since", 0)) for each in parts]
+    return payload._encode_parts(rows if step is None else [payload._step_part(step), *rows], conditional=True)
 
 
 def step(rng: random.Random, index: int) -> pa.Buffer:
@@ -140,12 +152,12 @@ def step(rng: random.Random, index: int) -> pa.Buffer:
     if same.random() < 0.03:
         parts.append(payload.Operation(EntryKind.DELETE_RANGE, 1, payload.encode_range(b"", None)))
     if kind is not StepKind.MAKE and same.random() < 0.3:
-        parts.insert(0, condition(same, 0))
+        parts.insert(same.randrange(len(parts) + 1), condition(same, 0))
     if rng.random() < 0.05:
         parts.append(operation(rng))
     time_us = rng.choice([*[1] * 9, 2**64 - 1])
     times = {StepKind.MAKE: (time_us,), StepKind.DECIDE: (1, time_us)}.get(kind, ())
-    return payload.encode_step(JointStep(kind, number, 7, times, rng.choice([(7,), (7,), (), (2**32,)])), parts)
+    return encoded(parts, JointStep(kind, number, 7, times, rng.choice([(7,), (7,), (), (2**32,)])))
 
 
 def proposal(rng: random.Random, index: int) -> Proposal:
@@ -162,9 +174,12 @@ def proposal(rng: random.Random, index: int) -> Proposal:
     kind = EntryKind.CONDITIONAL
     if rng.random() < 0.5:
         kind = EntryKind.ADJUSTMENT
-        conditions = conditions[: rng.choice([0, 0, 2])]
+        conditions = conditions[: rng.choice([0, 2])]
         operations = [addition(rng) if rng.random() < 0.7 else each for each in operations]
-    return Proposal(kind, 0, payload.encode_conditional(conditions, operations), *stamp)
+    parts = [*conditions, *operations]
+    if rng.random() < (0.5 if kind is EntryKind.ADJUSTMENT else 0.05):
+        rng.shuffle(parts)
+    return Proposal(kind, 0, encoded(parts), *stamp)
 
 
 def on_lease(rng: random.Random, tables: TableMachine) -> payload.Condition:

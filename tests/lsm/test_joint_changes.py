@@ -101,7 +101,7 @@ def test_what_is_held_changes_with_the_transaction_alone(group: Group) -> None:
         lambda: group.hold(change, transaction=T2),
         lambda: group.apply(EntryKind.DROP_TABLE, payload.encode_drop_table("t")),
     ):
-        with pytest.raises(UnavailableError, match=r"a transaction over several partitions .* has not ended"):
+        with pytest.raises(UnavailableError, match="has locked these rows"):
             refused()
     group.write(2, 21)
     group.write(3, 30)

@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from lsm.random_entries import OPTIONS, SCHEMA, proposal, step
-from reference.applier.parts import keys_of
+from reference.applier.parts import keys_of, parts_of
 from reference.entry_batch import aligned_payload
 
 from marble._core.lsm import encode_step_row, read_step, tables_of_parts
@@ -79,7 +79,7 @@ def test_a_step_is_read_as_arrow_reads_it(rng: random.Random) -> None:
 def keys_by_table(entry: Proposal, machine: TableMachine) -> dict[int, Keys]:
     parts: list[Any] = [payload.Operation(EntryKind(entry.kind), entry.table, entry.payload)]
     if entry.kind in payload.TOGETHER:
-        parts = [part for each in payload.decode_together(entry.kind, entry.payload) for part in each]
+        parts = parts_of(entry.kind, entry.payload)
     found: dict[int, Keys] = {}
     for part in parts:
         info = machine.table(part.table)

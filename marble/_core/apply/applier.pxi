@@ -20,6 +20,7 @@ cdef enum Stop:
     UNKNOWN_TABLE  # `failed_part` names a table, or a previous schema, that is not registered.
     DROPS_FILES  # The entry is executed but not committed: Python has to keep compactions away from its files.
     FAILED  # `status` is a refusal of `failed_part`, or an error of this replica.
+    STAGING  # The last entry is applied, and Python has to learn of its `staging_change` before the next one.
     BROKEN  # The memtables lack some rows of the entries that were applied; `status` says why.
 
 
@@ -27,6 +28,14 @@ cdef enum Mode:
     APPLY
     PREPARE  # Try the entry and roll it back.
     COMMIT_PREPARED  # The conditions held when it was prepared, and its keys have been locked since.
+    APPLY_STAGE  # Its transaction has locked the tables.
+
+
+cdef enum StagingChange:
+    NO_CHANGE
+    BEGUN
+    COMMITTED
+    ABORTED
 
 
 cdef uint8_t[256] KIND_LEVELS = [features.LEVEL_OF.get(kind, 0) for kind in range(256)]
@@ -113,6 +122,7 @@ cdef class TableApplier(Applier):
     cdef SessionTable sessions
     cdef public int feature_level
     cdef public cbool needs_python, failed
+    cdef atomic[uint64_t] last_joint
     cdef TimeGate gate
     cdef unordered_map[uint32_t, TableRef] tables  # by table id, also that of a previous schema
     cdef CLeaseTable leases
@@ -138,6 +148,7 @@ cdef class TableApplier(Applier):
     cdef CJointStep step
     cdef StepEffect step_effect
     cdef int64_t step_value  # its result, unless that is `rows`; else -1
+    cdef StagingChange staging_change
 
     def __cinit__(self, SessionTable sessions not None, TimeGate gate not None, PlainTable leases not None):
         self.sessions, self.gate, self.leases.table, self.publication = sessions, gate, leases.core, Publication()
@@ -157,6 +168,20 @@ cdef class TableApplier(Applier):
     @dated_from.setter
     def dated_from(self, uint64_t index):
         self.context.dated_from = index
+
+    @property
+    def joint_index(self):
+        return self.last_joint.load()
+
+    @joint_index.setter
+    def joint_index(self, uint64_t index):
+        self.last_joint.store(index)
+
+    def set_staged_commits(self, commits):
+        cdef CStagedCommit each
+        self.context.staged_commits.clear()
+        for each.origin, each.begin, each.commit in commits:
+            self.context.staged_commits.push_back(each)
 
     @property
     def memory_bytes(self):
@@ -263,6 +288,8 @@ cdef class TableApplier(Applier):
             if stop != DONE:
                 self.context.time_us = time_us
                 return stop
+            if self.staging_change != NO_CHANGE:
+                return STAGING
         return DONE
 
     cdef int apply_entry(self, OwnedEntries* entries, int64_t row, vector[EntryResult]* results) except -1 nogil:
@@ -310,7 +337,7 @@ cdef class TableApplier(Applier):
     cdef int execute(self, uint8_t kind, uint32_t table, const shared_ptr[CBuffer]& payload, Mode mode) except -1 nogil:
         """Execute all parts of an entry, or none, and set `rows`. Returns a `Stop`."""
         self.failed_part = NULL
-        self.rows, self.context.dry_run, self.context.owns_locks = 0, mode == PREPARE, mode == COMMIT_PREPARED
+        self.rows, self.context.dry_run, self.context.owns_locks = 0, mode == PREPARE, mode in (COMMIT_PREPARED, APPLY_STAGE)
         self.status = ReadParts(kind, table, payload, &self.context, &self.parts)
         cdef int stop = self.execute_parts(mode) if self.status.ok() else <int>FAILED
         if stop != DONE or mode == PREPARE:
@@ -319,30 +346,49 @@ cdef class TableApplier(Applier):
         return self.commit_unless_dropping()
 
     cdef int execute_parts(self, Mode mode) except -1 nogil:
-        cdef size_t i, conditions = 0, count = self.parts.size()
-        cdef int stop = DONE
-        while conditions < count and self.parts[conditions].is_condition():
-            conditions += 1
-        for i in range(0 if mode == COMMIT_PREPARED else conditions):
-            if stop == DONE:
-                stop = self.execute_part(i, i)
-        for i in range(conditions, count):
-            if stop == DONE and (mode == PREPARE or self.parts[i].kind == kAdd):
-                stop = self.check_table(i, mode)
-        for i in range(conditions, count):
-            if stop == DONE:
-                stop = self.execute_part(i, <int>(i - conditions) if count - conditions > 1 else -1)
-        return stop
+        """In order, so that a condition sees the operations before it."""
+        cdef size_t i
+        cdef int stop = DONE, operations = 0, conditions_done = 0, operations_done = 0
+        for i in range(self.parts.size()):
+            operations += not self.parts[i].is_condition()
+            if mode == APPLY_STAGE and not self.is_staged_table(self.parts[i].table):
+                return self.refuse("not_locked", 0)
+        for i in range(self.parts.size()):
+            if self.parts[i].is_condition():
+                stop = DONE if mode == COMMIT_PREPARED else self.execute_part(i, conditions_done)
+                conditions_done += 1
+            else:
+                stop = self.check_tables(i, mode) if operations_done == 0 else <int>DONE
+                if stop == DONE:
+                    stop = self.execute_part(i, operations_done if operations > 1 else -1)
+                operations_done += 1
+            if stop != DONE:
+                return stop
+        return DONE
 
-    cdef int check_table(self, size_t i, Mode mode) except -1 nogil:
+    cdef int check_tables(self, size_t first, Mode mode) except -1 nogil:
         """The refusals that take precedence over those of any operation."""
-        self.failed_part, self.failed_position = &self.parts[i], -1
         cdef CWritableTable* table = NULL
-        if not self.begin(self.parts[i].table, &table):
-            return UNKNOWN_TABLE
-        if mode == PREPARE:
-            self.status = CheckPreparable(self.parts[i], table[0], &self.context)
-        return DONE if self.status.ok() else FAILED
+        cdef size_t i
+        for i in range(first, self.parts.size()):
+            if self.parts[i].is_condition() or not (mode == PREPARE or self.parts[i].kind == kAdd):
+                continue
+            self.failed_part, self.failed_position = &self.parts[i], -1
+            if not self.begin(self.parts[i].table, &table):
+                return UNKNOWN_TABLE
+            if mode == PREPARE:
+                self.status = CheckPreparable(self.parts[i], table[0], &self.context)
+            if not self.status.ok():
+                return FAILED
+        return DONE
+
+    cdef cbool is_staged_table(self, uint32_t id) noexcept nogil:
+        """Whether the transaction of `step` has locked it. A table that is not registered is dealt with when it is used."""
+        place = self.tables.find(id)
+        if place == self.tables.end():
+            return True
+        cdef Prepared* prepared = self.two_phase.prepared[self.two_phase.position(self.step.transaction)].get()
+        return locks_table(prepared, dereference(place).second.get().origin)
 
     cdef int execute_part(self, size_t i, int position) except -1 nogil:
         cdef CChangePart* part = &self.parts[i]
@@ -424,19 +470,30 @@ cdef class TableApplier(Applier):
         if not self.status.ok() or not is_valid_step(step):
             step.kind = 0
             return FAILED if self.status.IsOutOfMemory() else self.refuse("malformed_step", 0)
-        if step.kind > FORGET:
+        if FORGET < step.kind < BEGIN:
             return self.refuse("no_entry_step", step.kind)
         cdef size_t position = self.two_phase.position(step.transaction)
         cdef Prepared* prepared = NULL
         if position < self.two_phase.prepared.size():
             prepared = self.two_phase.prepared[position].get()
         cdef Decision* known = self.two_phase.decision(step.transaction, time_us)
-        if step.kind == HOLD:
+        cdef Staging staging = NOT_STAGED if prepared == NULL else prepared.staging
+        if not self.context.holds_gil and (step.kind == BEGIN or (staging != NOT_STAGED and step.kind in (MAKE, DROP))):
+            return NOT_NATIVE
+        if step.kind in (HOLD, BEGIN):
             return self.prepare_step(payload, prepared)
+        if step.kind in (STAGE, SEAL):
+            if staging != OPEN:
+                self.step_value = prepared.time_us if staging == SEALED and step.kind == SEAL else 0
+                return DONE
+            self.step_effect, self.step_value = TOUCH, time_us
+            return self.execute(kJoint, 0, payload, APPLY_STAGE) if step.kind == STAGE else <int>DONE
         if step.kind == MAKE:
             return self.commit_step(payload, prepared)
         if step.kind == DROP:
-            self.step_effect = NO_EFFECT if prepared == NULL else RELEASE
+            # With a time, it only ends a staged transaction that has been idle since then.
+            if prepared != NULL and (step.times.empty() or (staging == OPEN and prepared.time_us == step.times[0])):
+                self.step_effect = RELEASE
         elif step.kind == FORGET:
             self.step_effect = FORGET_DECISIONS
         elif known != NULL:
@@ -454,7 +511,11 @@ cdef class TableApplier(Applier):
         if self.two_phase.prepared.size() >= HELD_MAX:
             return self.refuse("too_many_prepared", HELD_MAX)
         self.step_effect, self.step_value = LOCK, self.context.time_us
-        return self.execute(kJoint, 0, payload, PREPARE)
+        cdef int stop = self.execute(kJoint, 0, payload, PREPARE)
+        if stop == DONE and self.step.kind == BEGIN and not LocksWholeTables(self.parts):
+            self.failed_part = NULL
+            return self.refuse("not_locked", 0)
+        return stop
 
     cdef int decide_step(self, const shared_ptr[CBuffer]& payload) except -1 nogil:
         cdef uint64_t time_us = self.context.time_us, first_us = self.step.times[0], last_us = self.step.times[1]
@@ -466,7 +527,7 @@ cdef class TableApplier(Applier):
         return self.execute(kJoint, 0, payload, APPLY)
 
     cdef int commit_step(self, const shared_ptr[CBuffer]& payload, Prepared* prepared) except -1 nogil:
-        if prepared == NULL:
+        if prepared == NULL or prepared.staging == OPEN:
             return self.refuse("not_prepared", 0)
         if self.context.time_us < self.step.times[0]:
             return self.refuse("clock_behind", self.step.times[0] - self.context.time_us)
@@ -492,24 +553,41 @@ cdef class TableApplier(Applier):
         if self.step_effect == RELEASE:
             position = self.two_phase.position(step.transaction)
             self.set_locked(self.two_phase.prepared[position].get(), False)
+            if self.two_phase.prepared[position].get().staging != NOT_STAGED:
+                self.staging_change = COMMITTED if step.kind == MAKE else ABORTED
             self.two_phase.end(position, step.times[0] if step.kind == MAKE else 0)
         if not succeeded:
             return 0
         if self.step_effect == LOCK:
-            self.lock_keys(payload, time_us)
+            self.lock_keys(payload, time_us, OPEN if step.kind == BEGIN else NOT_STAGED)
+            self.staging_change = BEGUN if step.kind == BEGIN else NO_CHANGE
+        elif self.step_effect == TOUCH:
+            self.touch(SEALED if step.kind == SEAL else OPEN)
         elif self.step_effect == FORGET_DECISIONS:
             self.two_phase.forget(step.numbers)
         elif self.step_effect == RECORD_DECISION and step.kind == ASK:
             self.two_phase.record(step.transaction, time_us + DECIDE_US, vector[uint64_t]())
         elif self.step_effect == RECORD_DECISION:
             self.two_phase.record(step.transaction, time_us, step.numbers)
-        if step.kind != MAKE and (step.kind != DECIDE or self.step_effect == NO_EFFECT):
+        if step.kind == MAKE or (step.kind == DECIDE and self.step_effect != NO_EFFECT):
+            self.last_joint.store(self.context.index)
+        elif step.kind != STAGE or self.step_effect == NO_EFFECT:
             self.notes.AddIdle(self.context.index)
         if self.step_value >= 0:
             self.rows = self.step_value
         return 0
 
-    cdef int lock_keys(self, const shared_ptr[CBuffer]& payload, uint64_t time_us) except -1 nogil:
+    cdef int touch(self, Staging staging) except -1 nogil:
+        """The staged transaction of `step` has taken a step. Its record is replaced, since readers share it."""
+        cdef size_t position = self.two_phase.position(self.step.transaction)
+        cdef PreparedRef touched = make_shared[Prepared](self.two_phase.prepared[position].get()[0])
+        touched.get().index, touched.get().time_us, touched.get().staging = self.context.index, self.context.time_us, staging
+        self.set_locked(self.two_phase.prepared[position].get(), False)
+        self.two_phase.prepared[position] = touched
+        self.two_phase.prepared_changed = True
+        return self.set_locked(touched.get(), True)
+
+    cdef int lock_keys(self, const shared_ptr[CBuffer]& payload, uint64_t time_us, Staging staging) except -1 nogil:
         """Keep the transaction of `step` as prepared. Its `parts` are valid, and their tables are registered."""
         cdef PreparedRef added = make_shared[Prepared]()
         cdef Prepared* prepared = added.get()
@@ -519,7 +597,7 @@ cdef class TableApplier(Applier):
         cdef LockedKeys* locked
         cdef size_t i
         prepared.transaction, prepared.coordinator = self.step.transaction, self.step.group
-        prepared.index, prepared.time_us = self.context.index, time_us
+        prepared.index, prepared.time_us, prepared.staging = self.context.index, time_us, staging
         prepared.locked.resize(self.parts.size())
         for i in range(self.parts.size()):
             locked, written = &prepared.locked[i], &self.leases.table
@@ -571,12 +649,15 @@ cdef class TableApplier(Applier):
                 elif stop == NOTES_FULL:
                     self.close_tables()
                     host.collect_notes()
+                elif stop == STAGING:
+                    self.close_tables()
+                    self.tell_staging(host)
                 elif stop != DONE:
                     self.resolve(stop, entries, results, host, execute_other)
         finally:
             self.close_tables()
 
-    def restore_prepared(self, payload, uint64_t index, uint64_t time_us, host):
+    def restore_prepared(self, payload, uint64_t index, uint64_t time_us, bint is_open, host):
         cdef shared_ptr[CBuffer] data = unwrap_buffer(payload).ValueOrDie()
         raise_status(ReadStep(data, &self.step))
         raise_status(ReadParts(kJoint, 0, data, &self.context, &self.parts))
@@ -584,7 +665,7 @@ cdef class TableApplier(Applier):
             if part.table != kLeases and not self.tables.count(part.table) and not host.register_previous(part.table):
                 raise CorruptionError(f"a prepared transaction locks table {part.table}, which does not exist")
         self.context.index = index
-        self.lock_keys(data, time_us)
+        self.lock_keys(data, time_us, NOT_STAGED if self.step.kind != BEGIN else OPEN if is_open else SEALED)
         self.parts.clear()
 
     def execute_operations(self, payload, uint64_t index, host):
@@ -630,6 +711,18 @@ cdef class TableApplier(Applier):
             return self.execute(kJoint, 0, step, COMMIT_PREPARED)
         finally:
             self.context.AcquireGil()
+
+    cdef int tell_staging(self, host) except -1:
+        cdef StagingChange change = self.staging_change
+        cdef Prepared* prepared
+        self.staging_change = NO_CHANGE
+        if change == BEGUN:
+            prepared = self.two_phase.prepared.back().get()
+            origins = {each.origin for each in prepared.locked if each.origin != kLeases}
+            host.begin_staging(self.step.transaction, self.context.index, origins)
+        else:
+            host.end_staging(self.step.transaction, self.context.index, change == COMMITTED)
+        return 0
 
     cdef int close_tables(self) except -1:
         self.parts.clear()

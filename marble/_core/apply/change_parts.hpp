@@ -27,6 +27,7 @@ constexpr uint8_t kEquals = 67;
 constexpr uint8_t kUnchanged = 68;
 constexpr uint8_t kAtLeast = 69;
 constexpr uint8_t kAtMost = 70;
+constexpr uint8_t kRangesUnchanged = 73;
 // EntryKind.ADD and STEP, which are only parts.
 constexpr uint8_t kAdd = 71;
 constexpr uint8_t kStep = 72;
@@ -42,9 +43,9 @@ struct ChangePart {
   uint32_t table = 0;
   std::shared_ptr<Buffer> payload;
   std::vector<std::string> columns = {};  // what it compares, or adds to
-  uint64_t since = 0;                     // of a kUnchanged
+  uint64_t since = 0;                     // of a kUnchanged or kRangesUnchanged
 
-  bool is_condition() const { return kind >= kAbsent && kind <= kAtMost; }
+  bool is_condition() const { return (kind >= kAbsent && kind <= kAtMost) || kind == kRangesUnchanged; }
   bool names_columns() const { return kind == kEquals || kind == kAtLeast || kind == kAtMost || kind == kAdd; }
 };
 
@@ -120,13 +121,11 @@ struct PartColumns {
 // Whether an entry of `kind` may have `part`, behind parts of which the last is `before`; null: there are none.
 inline bool MayHave(uint8_t kind, const ChangePart& part, const ChangePart* before) {
   if (part.kind == kWrite || part.kind == kDelete || part.kind == kDeleteRange) return true;
-  const bool all = kind == kAdjustment || kind == kJoint;
-  if (part.kind == kAdd) return all;
-  const uint8_t last = all ? kAtMost : kind == kConditional ? kUnchanged : 0;
-  return part.is_condition() && part.kind <= last && (before == nullptr || before->is_condition());
+  if (kind == kAdjustment || kind == kJoint) return part.kind == kAdd || part.is_condition();
+  return kind == kConditional && part.is_condition() && part.kind <= kUnchanged && (before == nullptr || before->is_condition());
 }
 
-// The conditions, then the operations, of a data entry. The first part of a JOINT, which names the step, is left out.
+// The conditions and operations of a data entry, in order. The first part of a JOINT, which names the step, is left out.
 // Returns Invalid if the entry is malformed. The parts' own payloads are not checked.
 inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std::shared_ptr<Buffer> payload) {
   std::vector<ChangePart> parts;
@@ -150,7 +149,7 @@ inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std
     if (part.is_condition() && (part.names_columns() == part.columns.empty() || part.columns.size() > kColumnsMax)) {
       return Status::Invalid("a condition names ", part.columns.size(), " columns");
     }
-    if (part.kind == kUnchanged) part.since = all.since[row];
+    if (part.kind == kUnchanged || part.kind == kRangesUnchanged) part.since = all.since[row];
     parts.push_back(std::move(part));
   }
   if (kind == kConditional && !parts.front().is_condition()) return Status::Invalid("there are no conditions");
@@ -199,7 +198,7 @@ inline std::shared_ptr<arrow::DataType> AddendType(const std::shared_ptr<arrow::
 // The schema of `part`'s payload: the table's, or the key columns followed by the values to compare or to add.
 inline Result<std::shared_ptr<Schema>> SchemaOf(const ChangePart& part, const PlainTable& table) {
   if (part.kind == kWrite) return table.schema;
-  if (part.kind == kDeleteRange) return Status::Invalid("a range has no rows");
+  if (part.kind == kDeleteRange || part.kind == kRangesUnchanged) return Status::Invalid("a range has no rows");
   if (part.columns.empty()) return part.kind == kAdd ? Result<std::shared_ptr<Schema>>(Status::Invalid("no column to add to")) : table.codec->schema();
   arrow::FieldVector fields = table.codec->schema()->fields();
   for (auto name = part.columns.begin(); name != part.columns.end(); ++name) {

@@ -55,7 +55,8 @@ inline size_t FirstMismatch(uint8_t kind, std::span<const FoundRow> stored, size
 
 class ConditionCheck {
  public:
-  ConditionCheck(const ChangePart& part, WritableTable* table, EntryContext* context) : part_(part), table_(table), context_(context) {}
+  ConditionCheck(const ChangePart& part, WritableTable* table, EntryContext* context)
+      : part_(part), table_(table), context_(context), since_(context->WrittenSince(table->origin, part.since)) {}
 
   // A missing or unwanted row is reported before a value that does not match.
   Status Run() {
@@ -65,8 +66,9 @@ class ConditionCheck {
     std::vector<uint32_t> all(static_cast<size_t>(asked_.keys->rows));
     std::iota(all.begin(), all.end(), 0);
     RowLookup lookup(table_, asked_, all, context_);
+    lookup.IncludeOwnWrites();
     ARROW_RETURN_NOT_OK(lookup.FindInMemory());
-    const bool dated = part_.kind == kUnchanged && part_.since < table_->layers->last_index;
+    const bool dated = part_.kind == kUnchanged && since_ < table_->layers->last_index;
     for (size_t first = 0; first < all.size(); first = lookup.resolved()) {
       if (!lookup.done()) ARROW_RETURN_NOT_OK(lookup.ReadFiles(asked_.columns, dated));
       const auto stored = std::span(lookup.rows).subspan(first, lookup.resolved() - first);
@@ -84,7 +86,7 @@ class ConditionCheck {
   void FindViolation(std::span<const FoundRow> stored, size_t first) {
     for (size_t i = 0; part_.kind == kUnchanged && i < stored.size() && !violation_; ++i) {
       const uint64_t written = stored[i].source->IndexOf(stored[i].row);
-      if (written > part_.since) violation_ = {{.code = "condition_failed", .number = written}, first + i};
+      if (written > since_) violation_ = {{.code = "condition_failed", .number = written}, first + i};
     }
     for (size_t i = 0; i < asked_.columns.size(); ++i) {
       const auto& wanted = *asked_.rows->column_data()[asked_.key_columns.size() + i];
@@ -99,6 +101,7 @@ class ConditionCheck {
   Status Fail(Refusal why, size_t position) {
     const uint32_t key[] = {static_cast<uint32_t>(position)};
     RowLookup lookup(table_, asked_, key, context_);
+    lookup.IncludeOwnWrites();
     ARROW_RETURN_NOT_OK(lookup.FindInMemory());
     if (!lookup.done()) ARROW_RETURN_NOT_OK(lookup.ReadWholeRows());
     why.given = asked_.rows->Slice(key[0], 1);
@@ -111,6 +114,7 @@ class ConditionCheck {
   const ChangePart& part_;
   WritableTable* const table_;
   EntryContext* const context_;
+  const uint64_t since_;
   PartRows asked_;
   std::optional<std::pair<Refusal, size_t>> violation_;  // and the row of the condition
 };

@@ -12,6 +12,7 @@
 #include <memory>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "threads/gil.hpp"
 
@@ -30,16 +31,31 @@ struct Refusal {
 // Any other error is this replica's own: a corrupt file, or no memory.
 inline bool IsRefusal(const arrow::Status& status) noexcept { return status.IsCancelled(); }
 
+// A staged transaction that has committed. Its rows have the log indexes of its stages, but became visible at `commit`.
+struct StagedCommit {
+  uint32_t origin = 0;  // of a table
+  uint64_t begin = 0, commit = 0;
+};
+
 class EntryContext {
  public:
   uint64_t index = 0;
   uint64_t time_us = 0;     // the highest timestamp in the log so far
   uint64_t dated_from = 0;  // From this log index on, every replica knows which entry wrote each row.
   bool dry_run = false;     // The entry will be rolled back.
-  bool owns_locks = false;  // The entry commits a prepared transaction, so its keys are locked for it.
+  bool owns_locks = false;  // The entry belongs to a prepared or staged transaction, so its keys are locked for it.
   bool holds_gil = false;   // The caller does, and allows it to be released.
   int64_t kept_bytes = 0;   // of before-images and sums, in this run
   Refusal refusal;
+  std::vector<StagedCommit> staged_commits;  // in order of `commit`
+
+  // Rows of this table with a higher log index than the result were not yet visible at `since`.
+  uint64_t WrittenSince(uint32_t origin, uint64_t since) const noexcept {
+    for (auto each = staged_commits.rbegin(); each != staged_commits.rend() && since < each->commit; ++each) {
+      if (each->origin == origin && each->begin < since) return each->begin;
+    }
+    return since;
+  }
 
   arrow::Status Refuse(Refusal why) {
     refusal = std::move(why);

@@ -11,6 +11,7 @@
 
 #include "apply/conditions.hpp"
 #include "apply/merge_operators.hpp"
+#include "apply/range_check.hpp"
 #include "apply/range_delete.hpp"
 #include "apply/row_lookup.hpp"
 
@@ -204,6 +205,7 @@ class Operation {
 inline Status ExecutePart(const ChangePart& part, WritableTable* table, EntryContext* context, int64_t* rows) noexcept {
   return Guarded([&]() -> Status {
     context->CountWork(part.payload->size());
+    if (part.kind == kRangesUnchanged) return RangeCheck(part, table, context).Run();
     if (part.is_condition()) return ConditionCheck(part, table, context).Run();
     Operation operation(part, table, context);
     const auto count = [rows](const Result<int64_t>& affected) {
@@ -224,6 +226,16 @@ inline Status ExecutePart(const ChangePart& part, WritableTable* table, EntryCon
 inline Status CheckPreparable(const ChangePart& part, const WritableTable& target, EntryContext* context) noexcept {
   const bool reads = part.kind == kAdd || !target.table.operators.empty();
   return reads && target.table.expiry.exists() ? context->Refuse({"may_expire"}) : Status::OK();
+}
+
+// Whether these parts of a BEGIN are conditions on leases, and locks of whole tables. Only those can be rolled back as a whole.
+inline bool LocksWholeTables(const std::vector<ChangePart>& parts) {
+  return std::ranges::all_of(parts, [](const ChangePart& part) {
+    if (part.table == kLeases) return part.is_condition();
+    const auto read = DecodeReadRanges(part);
+    if (read.status().IsOutOfMemory()) throw std::bad_alloc();
+    return part.kind == kRangesUnchanged && read.ok() && read->ranges[0].Covers({});
+  });
 }
 
 // Splits a data entry into its conditions and operations.

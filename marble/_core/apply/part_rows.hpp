@@ -42,21 +42,47 @@ inline Result<std::shared_ptr<RecordBatch>> DecodeRows(const ChangePart& part, c
   return rows;
 }
 
+// The first two columns of each row.
+inline Result<std::vector<KeyRange>> RangesIn(const RecordBatch& rows) {
+  if (rows.num_rows() == 0 || !IsValid(rows) || rows.column_data(0)->GetNullCount() != 0) return Status::Invalid("no key range");
+  const ColumnView lowers = ViewColumn(*rows.column_data(0)), uppers = ViewColumn(*rows.column_data(1));
+  std::vector<KeyRange> ranges;
+  for (uint32_t row = 0; row < rows.num_rows(); ++row) {
+    KeyRange& range = ranges.emplace_back(std::string(BytesAt<int32_t>(lowers, row)));
+    if (!rows.column_data(1)->IsNull(row)) range.upper = BytesAt<int32_t>(uppers, row);
+    if (range.lower.size() > kBoundBytesMax || (range.upper && range.upper->size() > kBoundBytesMax)) return Status::Invalid("a bound is too long");
+  }
+  return ranges;
+}
+
 inline Result<KeyRange> DecodeRange(const ChangePart& part) {
   static const auto kBounds = arrow::schema({arrow::field("lower", arrow::binary(), false), arrow::field("upper", arrow::binary())});
   ARROW_ASSIGN_OR_RAISE(const auto row, DecodePayload(part.payload, kBounds));
-  if (row->num_rows() != 1 || !IsValid(*row) || row->column_data(0)->IsNull(0)) return Status::Invalid("no key range");
-  const auto bound = [&row](int column) { return std::string(BytesAt<int32_t>(ViewColumn(*row->column_data(column)), 0)); };
-  KeyRange range{bound(0)};
-  if (!row->column_data(1)->IsNull(0)) range.upper = bound(1);
-  if (range.lower.size() > kBoundBytesMax || (range.upper && range.upper->size() > kBoundBytesMax)) return Status::Invalid("a bound is too long");
-  return range;
+  if (row->num_rows() != 1) return Status::Invalid("no key range");
+  ARROW_ASSIGN_OR_RAISE(auto ranges, RangesIn(*row));
+  return std::move(ranges[0]);
 }
 
-// Adds the encoded keys, or the range, that `part` reads or changes. The key of a lease is its name.
+// The payload of a kRangesUnchanged.
+struct ReadRanges {
+  std::vector<KeyRange> ranges;
+  uint64_t known = 0;  // The reader knew what the entry at this log index wrote.
+};
+constexpr uint64_t kOnlyLocks = UINT64_MAX;  // As its `since`: the ranges are only to be locked.
+
+inline Result<ReadRanges> DecodeReadRanges(const ChangePart& part) {
+  static const auto kSchema = arrow::schema(
+      {arrow::field("lower", arrow::binary(), false), arrow::field("upper", arrow::binary()), arrow::field("known", arrow::uint64(), false)});
+  ARROW_ASSIGN_OR_RAISE(const auto rows, DecodePayload(part.payload, kSchema));
+  ARROW_ASSIGN_OR_RAISE(auto ranges, RangesIn(*rows));
+  return ReadRanges{std::move(ranges), NumberAt<uint64_t>(ViewColumn(*rows->column_data(2)), 0)};
+}
+
+// Gives the encoded keys, or the ranges, that `part` reads or changes. The key of a lease is its name.
 inline Status KeysOfPart(const ChangePart& part, const PlainTable& table, std::vector<std::string>* keys, std::vector<KeyRange>* ranges) noexcept {
   return Guarded([&]() -> Status {
     if (part.kind == kDeleteRange) return DecodeRange(part).Value(&ranges->emplace_back());
+    if (part.kind == kRangesUnchanged) return DecodeReadRanges(part).Map([](ReadRanges read) { return std::move(read.ranges); }).Value(ranges);
     ARROW_ASSIGN_OR_RAISE(const auto rows, DecodeRows(part, table));
     arrow::ArrayDataVector columns;
     for (const int place : KeyPlaces(part, table)) columns.push_back(rows->column_data(place));

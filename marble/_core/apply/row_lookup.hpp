@@ -21,7 +21,7 @@ class RowLookup {
   RowLookup(WritableTable* table, const PartRows& part, std::span<const uint32_t> wanted, EntryContext* context)
       : rows(wanted.size()), target_(*table), table_(table->table), part_(part), wanted_(wanted), context_(context) {}
 
-  // A merge or an addition sees what its own transaction wrote, even if that has expired already. Stored logs depend on this.
+  // A merge, an addition or a condition sees what its own transaction wrote, even if that has expired already. Stored logs depend on this.
   void IncludeOwnWrites() { includes_own_ = true; }
 
   // The first step. It leaves the keys that are not in memory to `ReadFiles`.

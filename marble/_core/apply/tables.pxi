@@ -24,11 +24,16 @@ cdef extern from "apply/operations.hpp" namespace "marble" nogil:
         shared_ptr[CRecordBatch] given, stored
         string text
 
+    cdef cppclass CStagedCommit "marble::StagedCommit":
+        uint32_t origin
+        uint64_t begin, commit
+
     cdef cppclass CEntryContext "marble::EntryContext":
         uint64_t index, time_us, dated_from
         cbool dry_run, owns_locks, holds_gil
         int64_t kept_bytes
         CRefusal refusal
+        vector[CStagedCommit] staged_commits
         CStatus Refuse(CRefusal why) except +
         void CountWork(int64_t nbytes) noexcept
         void AcquireGil() noexcept
@@ -117,6 +122,7 @@ cdef extern from "apply/operations.hpp" namespace "marble" nogil:
     CStatus ReadParts(uint8_t kind, uint32_t table, shared_ptr[CBuffer] payload, CEntryContext* context, vector[CChangePart]* parts) noexcept
     CStatus ExecutePart(const CChangePart& part, CWritableTable* table, CEntryContext* context, int64_t* rows) noexcept
     CStatus CheckPreparable(const CChangePart& part, const CWritableTable& table, CEntryContext* context) noexcept
+    cbool LocksWholeTables(const vector[CChangePart]& parts) except +
     CStatus PurgeFrom(const string& lower, CWritableTable* table, CEntryContext* context) noexcept
     CStatus MergeAgain(
         const CPlainTable& table, const CRecordBatch& stored, const CRecordBatch& written, CEntryContext* context,

@@ -1,7 +1,7 @@
 """One group's part in two-phase commit: its prepared transactions and its decisions. `marble.model.joint_changes` has the protocol.
 
 Invariant: a prepared transaction can commit whatever happens meanwhile. It was tried when it was prepared, its keys are locked, and
-changes to its tables as a whole are refused.
+changes to its tables as a whole are refused. A staged transaction counts as prepared from its BEGIN on, and has its tables to itself.
 
 Thread safety: the applying thread changes it, possibly without the GIL. `lock` lets other threads read it meanwhile.
 """
@@ -26,12 +26,22 @@ cdef enum:  # StepKind
     DROP = 4
     ASK = 5
     FORGET = 6
-    LAST_STEP = 9  # Those after FORGET are messages between leaders.
+    # 7 to 9 are messages between leaders.
+    BEGIN = 10
+    STAGE = 11
+    SEAL = 12
+
+
+cdef enum Staging:
+    NOT_STAGED
+    OPEN
+    SEALED
 
 
 cdef enum StepEffect:
     NO_EFFECT
     LOCK
+    TOUCH
     RELEASE
     RECORD_DECISION
     FORGET_DECISIONS
@@ -52,6 +62,7 @@ cdef cppclass LockedKeys:
 cdef cppclass Prepared:
     uint64_t transaction, index, time_us
     uint32_t coordinator
+    Staging staging
     shared_ptr[CBuffer] payload
     vector[LockedKeys] locked
 
@@ -72,7 +83,15 @@ cdef cbool is_valid_step(CJointStep* step) noexcept nogil:
             if group >> 32:
                 return False
         return step.times.size() == 2
-    return step.times.size() == 1 if step.kind == MAKE else HOLD <= step.kind <= LAST_STEP
+    return step.times.size() == 1 if step.kind == MAKE else HOLD <= step.kind <= SEAL
+
+
+cdef cbool locks_table(Prepared* prepared, uint32_t origin) noexcept nogil:
+    cdef size_t i
+    for i in range(prepared.locked.size()):
+        if prepared.locked[i].origin == origin:
+            return True
+    return False
 
 
 @cython.final
@@ -90,7 +109,7 @@ cdef class PreparedTransaction:
     def describe(self):
         cdef Prepared* core = self.core.get()
         locked = [(core.locked[i].origin, core.locked[i].keys, ranges_of(core.locked[i].ranges)) for i in range(core.locked.size())]
-        return core.coordinator, core.time_us, wrap_buffer(core.payload), locked
+        return core.coordinator, core.time_us, wrap_buffer(core.payload), locked, core.staging == OPEN
 
 
 cdef list wrap_prepared(PreparedList& prepared):

@@ -110,7 +110,7 @@ cdef class CallTable:
         cdef int column
         cdef CSchema* schema = self.core.get().rows.get()
         if row == kAllRows:
-            return wrap_batch(found.rows), found.answer.index
+            return wrap_batch(found.rows), state_index(found.answer.index, found.answer.value)
         values = {}
         if found.rows.get().column(self.key).get().IsNull(row):
             return None
@@ -162,7 +162,7 @@ cdef object _scanned(const CAsked* asked, schema):
         return None
     schema_of(schema, &columns)
     cdef CResult[shared_ptr[CRecordBatch]] rows = DecodePayload(asked.said, columns)
-    return (wrap_batch(rows.ValueOrDie()), asked.answer.index) if rows.status().ok() else False
+    return (wrap_batch(rows.ValueOrDie()), state_index(asked.answer.index, asked.answer.value)) if rows.status().ok() else False
 
 
 cdef object refusal_of(const CCallAnswer& answer, const shared_ptr[CBuffer]& payload):

@@ -31,7 +31,7 @@ namespace marble {
 // A table as it was after entry `index`; without a reader Python reads it.
 struct PresentTable {
   bool known = false;  // false: it is not to be read here
-  uint64_t index = 0;
+  uint64_t index = 0, joint_index = 0;
   std::shared_ptr<const LsmReader> reader;
   KeyRange keys;        // for which it answers
   int ttl_column = -1;  // below 0: no rows expire
@@ -57,15 +57,16 @@ struct ReadAnswer {
   uint32_t outcome = kElsewhere;
   uint64_t index = 0;
   std::shared_ptr<Buffer> payload;
+  uint64_t joint_index = 0;  // See `TableView`.
 };
 // Larger answers would hold up all other calls of their client.
 constexpr int64_t kAnswerBytesMax = 16 << 20;
 
 // `rows`: null if they are too many, or held.
-inline ReadAnswer AnswerWith(uint64_t index, const std::shared_ptr<RecordBatch>& rows) {
+inline ReadAnswer AnswerWith(uint64_t index, uint64_t joint_index, const std::shared_ptr<RecordBatch>& rows) {
   if (rows == nullptr || (rows->num_rows() > 1 && BytesOfBuffers(*rows) > kAnswerBytesMax)) return {kTooMany, index, nullptr};
   auto payload = EncodePayload(*rows);
-  return payload.ok() ? ReadAnswer{kDone, index, *std::move(payload)} : ReadAnswer{};
+  return payload.ok() ? ReadAnswer{kDone, index, *std::move(payload), joint_index} : ReadAnswer{};
 }
 
 // `index`: of the entry that has been applied.
@@ -123,7 +124,7 @@ class CalledReads {
     }
     for (const Open& each : TakeReady()) {
       ReadAnswer answer = each.payload == nullptr ? ReadAnswer{} : Read(each);
-      tell(CallAnswer{each.call.number, answer.index, answer.outcome, 0, 0}, std::move(answer.payload));
+      tell(CallAnswer{each.call.number, answer.index, answer.outcome, 0, static_cast<int64_t>(answer.joint_index)}, std::move(answer.payload));
     }
     const std::lock_guard lock(mutex_);
     return !open_.empty();
@@ -191,7 +192,7 @@ class CalledReads {
     if (table.reader != nullptr && (call.kind == kGet ? table.Answers(keys) : table.Answers(scan))) {
       std::shared_ptr<RecordBatch> rows;
       if (!(call.kind == kGet ? LookUp(*table.reader, keys, &rows) : ScanSmall(*table.reader, std::move(scan), &rows)).ok()) return {};
-      if (rows == nullptr || !table.HasExpired(*rows)) return AnswerWith(table.index, rows);
+      if (rows == nullptr || !table.HasExpired(*rows)) return AnswerWith(table.index, table.joint_index, rows);
     }
     return callbacks_.read(callbacks_.self, call, *payload, index);
   }

@@ -15,7 +15,7 @@ cdef extern from "node/client_calls.hpp" namespace "marble" nogil:
 
     cdef cppclass CPresentTable "marble::PresentTable":
         cbool known
-        uint64_t index
+        uint64_t index, joint_index
         shared_ptr[CLsmReader] reader
         CKeyRange keys
         int ttl_column
@@ -53,7 +53,7 @@ cdef extern from "node/client_calls.hpp" namespace "marble" nogil:
     CStatus ReadKeys(const CBuffer& payload, vector[string]* keys)
     cbool ReadScan(const CBuffer& payload, CScanOptions* options)
     CStatus ScanSmall(const CLsmReader& reader, CScanOptions options, shared_ptr[CRecordBatch]* rows)
-    CReadAnswer AnswerWith(uint64_t index, const shared_ptr[CRecordBatch]& rows)
+    CReadAnswer AnswerWith(uint64_t index, uint64_t joint_index, const shared_ptr[CRecordBatch]& rows)
     shared_ptr[CBuffer] BufferOf "arrow::Buffer::FromString"(string text)
 
 
@@ -103,7 +103,7 @@ cdef CPresentTable on_present(void* self, uint32_t group, uint32_t table, uint64
     found = (<ClientCalls>self).owner.present(group, table, index)
     if found is not None:
         present.known = True
-        present.index, reader, present.keys.lower, upper, present.ttl_column, present.expired_until = found
+        present.index, present.joint_index, reader, present.keys.lower, upper, present.ttl_column, present.expired_until = found
         if reader is not None:
             present.reader = (<Reader?>reader).reader
         if upper is not None:
@@ -132,7 +132,7 @@ cdef CReadAnswer on_read(void* self, const CCall& call, const CBuffer& payload, 
         return answer
     if found[0] is not None:
         rows = unwrap_batch(found[0]).ValueOrDie()
-    return AnswerWith(found[1], rows)
+    return AnswerWith(found[1], found[2], rows)
 
 
 def scan_small(Reader reader not None, vector[int] columns, bytes lower not None, bytes upper, cbool reverse, uint64_t limit):

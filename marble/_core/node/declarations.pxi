@@ -84,7 +84,7 @@ cdef extern from "node/mailbox.hpp" namespace "marble" nogil:
     cdef cppclass Mailbox:
         shared_ptr[Bell] bell
         cbool resends
-        void Expect(size_t count, double timeout_s)
+        void Expect(size_t count, double timeout_s, shared_ptr[atomic[int64_t]] waking)
         cbool Wait()
         cbool late()
         void Leave()

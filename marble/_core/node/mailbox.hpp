@@ -53,9 +53,9 @@ class Mailbox {
   // Whether its client resends requests to the next leader, and so wants to know at once that this one has stepped down.
   bool resends = false;
 
-  // Makes the calling thread the one that `Wait`s, for `count` replies.
-  void Expect(size_t count, double timeout_s) {
-    caller_ = NewCaller(timeout_s);
+  // Makes the calling thread the one that `Wait`s, for `count` replies. It counts in `waking` from the last one until it leaves.
+  void Expect(size_t count, double timeout_s, Waking waking) {
+    caller_ = std::make_shared<Caller>(std::move(waking), timeout_s);
     expected_ = count;
   }
   // True when all have arrived. Returns early on the main thread, so that it can handle signals. Call it without the GIL.

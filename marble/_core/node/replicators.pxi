@@ -49,6 +49,10 @@ cdef class Replicators:
     cdef map[uint32_t, PyObject*] groups
     cdef map[pair[uint32_t, uint32_t], ChannelRef] channels  # By peer and lane.
 
+    # Of reads in this process: threads that have their answers and have not run yet, and groups whose round waits for them.
+    cdef shared_ptr[atomic[int64_t]] waking_readers
+    cdef Groups unasked
+
     cdef Groups unsynced
     cdef Bell sync_bell
     cdef bint syncs, stopping
@@ -58,6 +62,7 @@ cdef class Replicators:
     cdef map[uint32_t, pair[uint64_t, uint64_t]] messages  # Sent and received, by peer.
 
     def __cinit__(self, uint32_t node, FrameAppender appender not None, owner not None, bint has_clock=True):
+        self.waking_readers = make_shared[atomic[int64_t]](0)
         self.node, self.appender, self.owner, self.has_clock = node, appender, owner, has_clock
         self.by_group = {}
 

@@ -35,8 +35,9 @@ cdef class Sequencer:
         try:
             self.enter(change, kWaits if self.may_block else kNeverBlocks)
             while not change.join(max(change.deadline + EXPIRY_GRACE_S - monotonic(), 0) or EXPIRY_INTERVAL_S):
-                change.expire(INFINITY)  # Its caller's deadline holds for all steps, even in a queue that moves.
-                wake_callers()
+                if monotonic() >= change.deadline:  # A staged transaction extends it as it advances.
+                    change.expire(INFINITY)  # Its caller's deadline holds for all steps, even in a queue that moves.
+                    wake_callers()
         finally:
             change.leave()
         return change.result()

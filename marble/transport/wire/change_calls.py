@@ -62,11 +62,14 @@ class FetchRequest(Message):
     before: bool
     from_start: bool
     after: int | None
+    resume: Unsigned = 0
 
     def of(self, tables: tuple[TableInfo, ...]) -> ChangesRequest:
         timeout_s = 0.0 if self.timed else None
         flags = self.snapshot, self.spans, self.before
-        return ChangesRequest(tables, self.since, self.until, timeout_s, *flags, None, self.kind, self.from_start)
+        return ChangesRequest(
+            tables, self.since, self.until, timeout_s, *flags, None, self.kind, self.from_start, self.resume
+        )
 
 
 class _StepTrailer(Message):
@@ -76,13 +79,14 @@ class _StepTrailer(Message):
     span: bytes | None
     sizes: list[int]
     left: list[int]
+    resume: int
 
 
 def encode_fetch(request: ChangesRequest, since: int | None, after: int | None) -> bytes:
     """`since` replaces that of `request`: a retry starts where the last attempt got to."""
     tables = [(info.name, info.id) for info in request.tables]
     flags = request.timeout_s is not None, request.snapshot, request.spans, request.before, request.from_start
-    return encode_json(FetchRequest(request.kind, tables, since, request.until, *flags, after))
+    return encode_json(FetchRequest(request.kind, tables, since, request.until, *flags, after, request.resume))
 
 
 def decode_fetch(data: pa.Buffer) -> FetchRequest:
@@ -107,7 +111,7 @@ def encode_fetched(tables: Sequence[TableInfo], step: ChangeStep, left: Collecti
         sizes.append(sink.tell() - start)
     span = None if step.span is None else payload.encode_span(step.span).to_pybytes()
     places = [place for place, info in enumerate(tables) if info.id in left]
-    trailer = encode_json(_StepTrailer(step.index, span, sizes, places))
+    trailer = encode_json(_StepTrailer(step.index, span, sizes, places, step.resume))
     trailer += b" " * (-len(trailer) % 8)
     sink.write(trailer + _SIZE.pack(len(trailer)))
     return sink.getvalue()
@@ -125,6 +129,6 @@ def decode_fetched(tables: Sequence[TableInfo], data: pa.Buffer) -> tuple[Change
                 reader = pa.ipc.RecordBatchStreamReader(data.slice(at, size), options=_ALIGNED)
                 batches[info.id], at = reader.read_next_batch(), at + size
         span = None if trailer.span is None else payload.decode_span(pa.py_buffer(trailer.span))
-        return ChangeStep(batches, trailer.index, span), [tables[place].id for place in trailer.left]
+        return ChangeStep(batches, trailer.index, span, trailer.resume), [tables[place].id for place in trailer.left]
     except (ValueError, IndexError, OverflowError, OSError, StopIteration, struct.error, pa.ArrowException) as error:
         raise ProtocolError(f"a step of changes is invalid: {error}") from None

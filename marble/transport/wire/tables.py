@@ -24,6 +24,7 @@ import pyarrow as pa
 from marble.errors import ProtocolError, UsageError
 from marble.lsm import payload
 from marble.model.alteration import Alteration
+from marble.model.joint_changes import state_index
 from marble.model.metadata import decode_metadata, encode_metadata, metadata_of
 from marble.model.partitioning import Division, Partitioning, check_division, check_partitioning
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name
@@ -66,6 +67,9 @@ INDEX_KEY: Final = b"marble.index"
 
 DEFINITION_KEY: Final = b"marble.definition"
 """The same for the id that their table had then."""
+
+JOINT_KEY: Final = b"marble.joint"
+"""The same for `marble.lsm.view.TableView.joint_index`."""
 
 
 class _Options(Message):
@@ -117,6 +121,17 @@ class _CreateTable(Message):
 def encode_index(index: int) -> bytes:
     """An index of the log as digits: what comes with the rows that were read."""
     return str(index).encode()
+
+
+def encode_state(index: int, joint_index: int) -> bytes:
+    """A `marble.model.joint_changes.StateIndex`."""
+    return f"{index} {joint_index}".encode()
+
+
+def decode_state(data: bytes | pa.Buffer | None) -> int:
+    """The inverse of `encode_state` or `encode_index`. Raises ProtocolError."""
+    index, _, joint = bytes(data or b"").partition(b" ")
+    return state_index(decode_index(index) or 0, decode_index(joint or None) or 0)
 
 
 def decode_index(data: bytes | pa.Buffer | None) -> int | None:

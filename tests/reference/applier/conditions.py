@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from reference.applier.parts import check_free, renamed
+from reference.applier.operations import TransactionOverlay
+from reference.applier.parts import check_free, ranges_of, renamed
 
+from marble._core.rows import KeyCodec
 from marble.errors import ConditionError, UsageError
 from marble.lsm import payload
-from marble.lsm.tree import Tree
-from marble.lsm.view import reader_of
-from marble.model.conditions import BOUNDS, ConditionKind, failed, same_values, text_of
+from marble.lsm.keyrange import KeyRange
+from marble.model.conditions import BOUNDS, ONLY_LOCKS, ConditionKind, failed, failed_for_range, same_values, text_of
 from marble.model.decimals import unscaled
+from marble.model.key_ranges import moved
 from marble.model.leases import LEASES, Leases
 from marble.model.schema import TableInfo
 
@@ -56,51 +58,62 @@ class Breach(NamedTuple):
         return failed(self.number, info, self.asked.select(range(width)), self.row, why)
 
 
-def check_conditions(
-    conditions: Sequence[payload.Condition],
-    table: Callable[[int], Tree],
-    leases: Leases,
-    time_us: int,
-    dated_from: int = 0,
+def check_condition(
+    number: int, condition: payload.Condition, seen: TransactionOverlay, index: int, dated_from: int
 ) -> None:
-    """Raise the ConditionError of the first condition that does not hold, or UsageError for one that does not fit its table."""
-    for number, condition in enumerate(conditions):
-        if condition.table == LEASES.id:
-            _check_lease(number, condition, leases, time_us)
-            continue
-        _check(number, condition, table(condition.table), time_us, dated_from)
-
-
-def _check(number: int, condition: payload.Condition, tree: Tree, time_us: int, dated_from: int) -> None:
-    info = tree.info
+    """Raise ConditionError unless `condition` of entry `index` holds, or UsageError if it does not fit its table."""
+    info = seen.info
     check_free(condition, info)
+    if condition.kind is ConditionKind.RANGES_UNCHANGED:
+        _check_ranges(number, condition, seen, index, dated_from)
+        return
     written = info.as_of(condition.table)
     keys, values = payload.decode_condition(condition, written)
     if values is not None:
         values = renamed(values, written, info)
-    view = tree.view(0, time_us)
-    found, absent = view.has(keys), condition.kind is ConditionKind.ABSENT
+    if info.span is not None and not all(map(info.span.answers_for, KeyCodec(keys.schema).encode(keys).to_pylist())):
+        raise moved(info.name)
+    rows = seen.look_up(keys)
+    found, absent = rows.column(info.key[0]).is_valid(), condition.kind is ConditionKind.ABSENT
 
     def breach(at: int, column: int = -1, written: int = 0) -> ConditionError:
         asked = keys
         if values is not None:
             asked = pa.record_batch([*keys.columns, *values.columns], [*keys.schema.names, *values.schema.names])
-        row = view.get_many(keys.slice(at, 1)) if found[at].as_py() else None
+        row = rows.slice(at, 1) if found[at].as_py() else None
         return Breach(number, condition.kind, asked.slice(at, 1), column, row, condition.since, written).error(info)
 
     if found.true_count != (0 if absent else keys.num_rows):
         raise breach(int(pc.index(found, absent).as_py()))
-    if values is not None and (
-        misfit := _misfit(condition.kind, [view.get_many(keys).select(values.schema.names)], values)
-    ):
+    if values is not None and (misfit := _misfit(condition.kind, [rows.select(values.schema.names)], values)):
         raise breach(*misfit)
     if condition.kind is ConditionKind.UNCHANGED and condition.since < dated_from:
-        why = f"all nodes know since when it is unchanged from index {dated_from} on, not {condition.since}: read it again"
-        raise failed(number, info, keys.slice(0, 1), view.get_many(keys.slice(0, 1)), why)
+        raise failed(number, info, keys.slice(0, 1), rows.slice(0, 1), _undated(condition, dated_from))
     if condition.kind is ConditionKind.UNCHANGED:
-        written_at = reader_of(view.snapshot).find_indexes(keys).to_numpy()
-        if len(later := (written_at > condition.since).nonzero()[0]):
-            raise breach(int(later[0]), written=int(written_at[later[0]]))
+        for at, written_at in enumerate(seen.written_at(keys, index)):
+            if written_at > condition.since:
+                raise breach(at, written=written_at)
+
+
+def _undated(condition: payload.Condition, dated_from: int) -> str:
+    return f"all nodes know since when it is unchanged from index {dated_from} on, not {condition.since}: read it again"
+
+
+def _check_ranges(
+    number: int, condition: payload.Condition, seen: TransactionOverlay, index: int, dated_from: int
+) -> None:
+    info, rows = seen.info, ranges_of(condition, seen.info)
+    if condition.since == ONLY_LOCKS:
+        return
+    for row in () if info.span is None else rows:
+        info.span.check_read(info.name, row["lower"], row["upper"])
+    if condition.since < dated_from:
+        raise failed_for_range(number, info, _undated(condition, dated_from))
+    for row in rows:
+        for batch in seen.rows_in(KeyRange(row["lower"], row["upper"])):
+            for written_at in seen.written_at(batch.select(list(info.key)), index):
+                if written_at > condition.since and written_at not in (rows[0]["known"], index):
+                    raise failed_for_range(number, info, f"a row in a scanned range was written at index {written_at}")
 
 
 def _misfit(kind: ConditionKind, found: Iterable[pa.RecordBatch], wanted: pa.RecordBatch) -> tuple[int, int] | None:
@@ -124,7 +137,7 @@ def _fits(kind: ConditionKind, found: pa.Array, wanted: pa.Array) -> bool:
     return bool(compare(unscaled(found), unscaled(wanted)).fill_null(False).true_count == len(found))
 
 
-def _check_lease(number: int, condition: payload.Condition, leases: Leases, time_us: int) -> None:
+def check_lease(number: int, condition: payload.Condition, leases: Leases, time_us: int) -> None:
     """That whoever got a lease still has it: what is demanded is its token."""
     keys, values = payload.decode_condition(condition, LEASES)
     if values is None or values.schema.names != ["token"]:

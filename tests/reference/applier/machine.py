@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pyarrow as pa
-from reference.applier.conditions import check_conditions
-from reference.applier.operations import apply_operations, delete_range
+from reference.applier.conditions import check_condition, check_lease
+from reference.applier.operations import apply_steps, delete_range, plan_all
+from reference.applier.parts import parts_of
 from reference.applier.two_phase import TwoPhase
 
 from marble._core.raft import Proposal, build_entries, entry_heads, payload_at
@@ -17,6 +18,7 @@ from marble.lsm import payload
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.machine import TableMachine
 from marble.model.features import LEVEL_OF
+from marble.model.leases import LEASES
 from marble.model.machine import Result
 from marble.types import EntryKind
 
@@ -32,7 +34,7 @@ class ReferenceMachine(TableMachine):
         self._execute_other = self._entries.execute
         self._entries.execute = self._execute  # type: ignore[method-assign]
         self._entries._applier = _Purging(self._applier)  # type: ignore[assignment]
-        self.joint = self._steps = TwoPhase(self._working, self.require, self.operate)  # type: ignore[assignment]
+        self.joint = self._steps = TwoPhase(self._working, self.plan, self.operate)  # type: ignore[assignment]
         self._working.is_locked = self._steps.is_locked  # type: ignore[method-assign]
 
     def apply(self, entries: pa.RecordBatch) -> list[Result]:
@@ -60,18 +62,28 @@ class ReferenceMachine(TableMachine):
                 return Result(self._steps.take(index, self._applier.time_us, data))
             if real in payload.OPERATION_KINDS:
                 return Result(self.operate([payload.Operation(real, table, data)], index))
-            conditions, operations = payload.decode_together(real, data)
-            self.require(conditions)
-            return Result(self.operate(operations, index))
+            return Result(self.operate(parts_of(real, data), index))
         except (UsageError, ConditionError, MovedError, UnavailableError) as error:
             return Result(error_code=error.code, message=str(error))
 
-    def require(self, conditions: Sequence[payload.Condition]) -> None:
+    def plan(
+        self, parts: Sequence[Any], index: int, check_first: Callable[[payload.Operation], object] | None = None
+    ) -> Any:
         working, applier = self._working, self._applier
-        check_conditions(conditions, working.tree, working.leases, applier.time_us, applier.dated_from)
 
-    def operate(self, operations: Sequence[payload.Operation], index: int) -> int:
-        applied = apply_operations(operations, self._working.tree, index, self._applier.time_us)
+        def require(number: int, condition: payload.Condition, seen: Callable[[], Any]) -> None:
+            if condition.table == LEASES.id:
+                check_lease(number, condition, working.leases, applier.time_us)
+            else:
+                check_condition(number, condition, seen(), index, applier.dated_from)
+
+        def has_table(operation: payload.Operation) -> object:
+            return operation.kind is not EntryKind.ADD or working.tree(operation.table)
+
+        return plan_all(parts, working.tree, applier.time_us, require, check_first or has_table)
+
+    def operate(self, parts: Sequence[Any], index: int) -> int:
+        applied = apply_steps(self.plan(parts, index), index, self._applier.time_us)
         self._working.touched.update(applied.touched)
 
         def dated(kept: Sequence[tuple[int, Any]]) -> list[tuple[int, pa.Buffer, pa.RecordBatch]]:

@@ -17,7 +17,7 @@ from marble.errors import UsageError, check
 from marble.lsm import payload
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.tree import Tree
-from marble.lsm.view import TableView, in_one_batch
+from marble.lsm.view import TableView, in_one_batch, reader_of
 from marble.model.additions import addend_type
 from marble.model.alteration import carried
 from marble.model.key_ranges import KeySpan, moved
@@ -39,12 +39,10 @@ class Applied:
     replaced: list[tuple[int, pa.RecordBatch | None]] = field(default_factory=list)
 
 
-def apply_operations(
-    operations: Sequence[payload.Operation], table: Callable[[int], Tree], index: int, time_us: int
-) -> Applied:
-    """Execute all `operations` in order as entry `index`, or raise the error that refuses them."""
+def apply_steps(steps: Sequence[_Step], index: int, time_us: int) -> Applied:
+    """Execute what `plan_all` gave, as entry `index`."""
     applied = Applied()
-    for step in plan_all(operations, table, time_us):
+    for step in steps:
         applied.rows += step.run(index, time_us)
         applied.touched.add(step.tree.info.id)
         if step.is_sum:
@@ -54,24 +52,35 @@ def apply_operations(
     return applied
 
 
-def plan_all(operations: Sequence[payload.Operation], table: Callable[[int], Tree], time_us: int) -> list[_Step]:
-    """The steps for `operations`, which cannot fail any more."""
-    overlays: dict[int, _TransactionOverlay] = {}
-    steps = []
-    several = len(operations) > 1
-    for operation in operations:
-        if operation.kind is EntryKind.ADD:
-            tree = table(operation.table)
-            overlays[tree.info.id] = _TransactionOverlay(_view(tree, time_us))
-    for number, operation in enumerate(operations):
+def plan_all(
+    parts: Sequence[payload.Condition | payload.Operation],
+    table: Callable[[int], Tree],
+    time_us: int,
+    require: Callable[[int, payload.Condition, Callable[[], TransactionOverlay]], None],
+    check_first: Callable[[payload.Operation], object],
+) -> list[_Step]:
+    """The steps for the operations among `parts`, which cannot fail any more. `check_first` gets each before the first is planned."""
+    overlays: dict[int, TransactionOverlay] = {}
+
+    def overlay_of(tree: Tree) -> TransactionOverlay:
+        return overlays.setdefault(tree.info.id, TransactionOverlay(tree.info, _view(tree, time_us)))
+
+    operations = [part for part in parts if isinstance(part, payload.Operation)]
+    steps: list[_Step] = []
+    for place, part in enumerate(parts):
+        if isinstance(part, payload.Condition):
+            require(place - len(steps), part, lambda part=part: overlay_of(table(part.table)))
+            continue
+        for operation in () if steps else operations:
+            check_first(operation)
         try:
-            tree = table(operation.table)
+            tree = table(part.table)
             with in_one_batch(tree.info):
-                steps.append(_plan(operation, tree, overlays, time_us, several))
+                steps.append(_plan(part, tree, overlay_of(tree), time_us, len(parts) > 1))
         except UsageError as error:
-            if not several:
+            if len(operations) == 1:
                 raise
-            raise UsageError(f"operation {number} of the transaction: {error}") from None
+            raise UsageError(f"operation {len(steps)} of the transaction: {error}") from None
     return steps
 
 
@@ -114,16 +123,11 @@ def delete_range(tree: Tree, keys: KeyRange, index: int, time_us: int) -> int:
     return int(living)
 
 
-def _plan(
-    operation: payload.Operation, tree: Tree, overlays: dict[int, _TransactionOverlay], time_us: int, several: bool
-) -> _Step:
-    """Check `operation`, and compute what of it may fail. `overlays`: what earlier ones of the transaction did."""
+def _plan(operation: payload.Operation, tree: Tree, overlay: TransactionOverlay, time_us: int, several: bool) -> _Step:
+    """Check `operation`, and compute what of it may fail. `overlay`: what earlier ones of the transaction did."""
     info, replaced = tree.info, None
     check_free(operation, info)
     keeps = info.options.keep_before
-    overlay = overlays.get(info.id)
-    if overlay is None and (info.options.merge or keeps):
-        overlay = overlays[info.id] = _TransactionOverlay(_view(tree, time_us))
     if operation.kind is EntryKind.WRITE:
         written = info.as_of(operation.table)
         rows = carried(payload.decode_rows(operation.payload, written), written, info)
@@ -131,16 +135,16 @@ def _plan(
             _check_span(info, info.span, rows.select(list(info.key)))
         batch = stamped(rows, info.options, time_us)
         given = batch.num_rows
-        if overlay is not None and info.options.merge:
+        if info.options.merge:
             keys = batch.select(list(info.key))
             there = overlay.get(keys.take(first_places(keys)))
             batch = merge(info, there, batch)
             replaced = before_merge(there, batch) if keeps else None
-        elif overlay is not None and keeps:
+        elif keeps:
             replaced = before_write(overlay.look_up, batch, info)
         if info.promised is not None:
             info.promised.check(info.name, batch)
-        if overlay is not None and several:
+        if several:
             overlay.write(batch)
         return _Step(tree, operation.kind, batch, given, replaced=replaced)
     if operation.kind is EntryKind.ADD:
@@ -148,7 +152,6 @@ def _plan(
         keys, addends = payload.decode_addition(operation, former)
         if info.span is not None:
             _check_span(info, info.span, keys)
-        assert overlay is not None
         there = overlay.look_up(keys)
         if there.column(info.key[0]).null_count:
             raise UsageError(f"table {info.name!r}: there is no row to which something could be added")
@@ -162,9 +165,9 @@ def _plan(
         keys = payload.decode_keys(operation.payload, info)
         if info.span is not None:
             _check_span(info, info.span, keys)
-        if overlay is not None and keeps:
+        if keeps:
             replaced = before_delete(overlay.look_up, keys, info)
-        if overlay is not None and several:
+        if several:
             overlay.delete(keys)
         return _Step(tree, operation.kind, keys, replaced=replaced)
     check(operation.kind is EntryKind.DELETE_RANGE, f"an operation of kind {operation.kind}")
@@ -173,9 +176,9 @@ def _plan(
         lower, upper = info.span.writable
         if keys_in.lower < lower or (upper is not None and (keys_in.upper is None or keys_in.upper > upper)):
             raise moved(info.name)
-    if overlay is not None and keeps:
+    if keeps:
         replaced = before_range(overlay.rows_in(keys_in), info)
-    if overlay is not None and several:
+    if several:
         overlay.delete_range(keys_in)
     return _Step(tree, operation.kind, keys=keys_in, replaced=replaced)
 
@@ -186,7 +189,7 @@ def _check_span(info: TableInfo, span: KeySpan, keys: pa.RecordBatch) -> None:
         raise moved(info.name)
 
 
-class _TransactionOverlay:
+class TransactionOverlay:
     """A table of which an operation has to know the rows that are there, as the next one of a transaction sees it: as before, and what was
     done since.
 
@@ -194,9 +197,9 @@ class _TransactionOverlay:
     - ``_deleted`` are keys, and ``_hidden`` ranges, of which nothing of ``_before`` is left.
     """
 
-    def __init__(self, before: TableView) -> None:
+    def __init__(self, info: TableInfo, before: TableView) -> None:
         self._before = before
-        self._info = before.info
+        self.info = info
         self._hidden: list[KeyRange] = []
         self._since: Memtable | None = None
         self._deleted: Memtable | None = None
@@ -208,7 +211,7 @@ class _TransactionOverlay:
     def get(self, keys: pa.RecordBatch) -> pa.RecordBatch:
         """The rows that have one of `keys`, which differ."""
         rows = self.look_up(keys)
-        return filter_rows(rows, rows.column(self._info.key[0]).is_valid())
+        return filter_rows(rows, rows.column(self.info.key[0]).is_valid())
 
     def look_up(self, keys: pa.RecordBatch) -> pa.RecordBatch:
         """The row of each of `keys`, in their order; nulls where there is none."""
@@ -223,13 +226,19 @@ class _TransactionOverlay:
             rows = pa.concat_batches([rows, pa.RecordBatch.from_arrays(newer.columns, schema=rows.schema)])
         return take_rows(rows, places)
 
+    def written_at(self, keys: pa.RecordBatch, index: int) -> list[int]:
+        """The log index of the row of each of `keys`, which all have one. `index` is that of the transaction."""
+        before = reader_of(self._before.snapshot).find_indexes(keys).to_pylist()
+        own = [False] * len(before) if self._since is None else self._since.snapshot().get_many(keys)[1].to_pylist()
+        return [index if is_own else at for is_own, at in zip(own, before, strict=True)]
+
     def rows_in(self, keys: KeyRange) -> Iterator[pa.RecordBatch]:
         """All rows whose keys lie in `keys`, in order."""
         if self._is_as_before:
             yield from self._before.scan(keys=keys, batch_rows_max=RANGE_ROWS)
             return
-        names = list(self._info.key)
-        there = Memtable(self._info.key_schema, self._info.key)
+        names = list(self.info.key)
+        there = Memtable(self.info.key_schema, self.info.key)
         for part in self._before.scan(names, keys=keys, batch_rows_max=RANGE_ROWS):
             there.upsert(part, 1)
         if self._since is not None:
@@ -242,23 +251,23 @@ class _TransactionOverlay:
     def _find(self, keys: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.BooleanArray]:
         """What was there before the transaction, and for which of `keys` that still counts, unless it changed them since."""
         rows = self._before.get_many(keys)
-        found = rows.column(self._info.key[0]).is_valid()
+        found = rows.column(self.info.key[0]).is_valid()
         if self._deleted is not None:
             found = pc.and_not(found, self._deleted.snapshot().get_many(keys)[1])
         return rows, pc.and_not(found, self._in_hidden(keys)) if self._hidden else found
 
     def _in_hidden(self, keys: pa.RecordBatch) -> pa.BooleanArray:
-        encoded = KeyCodec(self._info.key_schema).encode(keys).to_pylist()
+        encoded = KeyCodec(self.info.key_schema).encode(keys).to_pylist()
         return pa.array([any(key in hidden for hidden in self._hidden) for key in encoded], pa.bool_())
 
     def write(self, rows: pa.RecordBatch) -> None:
         if self._since is None:
-            self._since = Memtable(self._info.schema, self._info.key)
+            self._since = Memtable(self.info.schema, self.info.key)
         self._since.upsert(rows, 1)
 
     def delete(self, keys: pa.RecordBatch) -> None:
         if self._deleted is None:
-            self._deleted = Memtable(self._info.key_schema, self._info.key)
+            self._deleted = Memtable(self.info.key_schema, self.info.key)
         self._deleted.upsert(keys, 1)
         if self._since is not None:
             self._since.delete(keys, 1)
@@ -266,5 +275,5 @@ class _TransactionOverlay:
     def delete_range(self, keys: KeyRange) -> None:
         self._hidden.append(keys)
         if self._since is not None:
-            for part in self._since.snapshot().scan(RANGE_ROWS, list(self._info.key), keys.lower, keys.upper):
+            for part in self._since.snapshot().scan(RANGE_ROWS, list(self.info.key), keys.lower, keys.upper):
                 self._since.delete(part, 1)

@@ -14,6 +14,7 @@ from marble.errors import UsageError
 from marble.lsm import payload
 from marble.lsm.held_keys import encoded_keys, held
 from marble.model.alteration import _as, column_numbers
+from marble.model.conditions import READ_RANGES_SCHEMA, ConditionKind
 from marble.model.decimals import decimal_of
 from marble.model.joint_changes import Keys, holders
 from marble.model.leases import LEASES
@@ -21,6 +22,22 @@ from marble.model.schema import TableInfo
 from marble.types import EntryKind
 
 _EXACT = Context(prec=100)
+
+
+def parts_of(kind: int, data: pa.Buffer) -> list[payload.Condition | payload.Operation]:
+    """The conditions and operations of an entry, in their order."""
+    conditions, operations = payload.decode_together(kind, data)
+    if not conditions:
+        return [*operations]
+    kinds = payload._decode(data, payload.CONDITIONAL_SCHEMA, "").column(0).to_pylist()
+    count = len(conditions) + len(operations)
+    return [(conditions if each in {*ConditionKind} else operations).pop(0) for each in kinds[-count:]]
+
+
+def ranges_of(condition: payload.Condition, info: TableInfo) -> list[dict[str, Any]]:
+    """The rows of a RANGES_UNCHANGED."""
+    payload.check_condition(condition, info)
+    return payload._decode(condition.payload, READ_RANGES_SCHEMA, "").to_pylist()
 
 
 def check_free(part: payload.Condition | payload.Operation, info: TableInfo) -> None:
@@ -35,6 +52,8 @@ def keys_of(part: payload.Condition | payload.Operation, info: TableInfo) -> Key
         names = payload.decode_condition(part, LEASES)[0].column(0).to_pylist()  # type: ignore[arg-type]
         return Keys(frozenset(name.encode() for name in names))
     written = info.as_of(part.table)
+    if part.kind is ConditionKind.RANGES_UNCHANGED:
+        return Keys(ranges=tuple((row["lower"], row["upper"]) for row in ranges_of(part, written)))
     if isinstance(part, payload.Condition):
         rows = payload.decode_condition(part, written)[0]
     elif part.kind is EntryKind.WRITE:

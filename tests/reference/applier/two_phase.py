@@ -1,4 +1,4 @@
-"""The steps of two-phase commit in Python."""
+"""The steps of two-phase commit in Python. Stages are compared with single entries instead, in `lsm.test_staging`."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import pyarrow as pa
-from reference.applier.operations import plan_all
-from reference.applier.parts import keys_of
+from reference.applier.parts import keys_of, parts_of
 
 from marble.errors import LimitError, UnavailableError, UsageError
 from marble.lsm import payload
@@ -21,13 +20,14 @@ from marble.types import EntryKind
 
 @dataclass
 class TwoPhase:
-    """`require` checks conditions, and `operate` executes operations as an entry."""
+    """`plan` tries the parts of an entry, and `operate` executes them."""
 
     working: WorkingState
-    require: Callable[[Sequence[payload.Condition]], None]
+    plan: Callable[..., object]
     operate: Callable[[Sequence[payload.Operation], int], int]
     held: dict[int, HeldPart] = field(default_factory=dict)
     decided: dict[int, Decision] = field(default_factory=dict)
+    unsealed = ()
 
     def state(self) -> Iterator[pa.RecordBatch]:
         """The oracle's snapshots are never restored."""
@@ -46,7 +46,7 @@ class TwoPhase:
         if step.kind not in (StepKind.DECIDE, StepKind.MAKE):
             self.working.applier.note_idle(index)
         if step.kind is StepKind.HOLD:
-            return self._hold(step, data, time_us)
+            return self._hold(step, data, index, time_us)
         if step.kind is StepKind.DECIDE:
             return self._decide(step, data, index, time_us)
         if step.kind is StepKind.MAKE:
@@ -63,16 +63,15 @@ class TwoPhase:
             return 0
         raise UsageError(f"a group takes no step {step.kind.name}")
 
-    def _hold(self, step: JointStep, data: pa.Buffer, time_us: int) -> int:
+    def _hold(self, step: JointStep, data: pa.Buffer, index: int, time_us: int) -> int:
         if step.transaction in self.held:
             return self.held[step.transaction].time_us
         if len(self.held) >= HELD_MAX:
             raise LimitError.of(
                 "joint_transactions", f"{HELD_MAX} distributed transactions are pending in this partition: retry later"
             )
-        conditions, operations = payload.decode_together(EntryKind.JOINT, data)
-        self.require(conditions)
-        for operation in operations:
+
+        def check_preparable(operation: payload.Operation) -> None:
             info = self.working.table(operation.table)
             if info.options.ttl_column and (operation.kind is EntryKind.ADD or info.options.merge):
                 raise UsageError(
@@ -80,9 +79,9 @@ class TwoPhase:
                     "if they are merged: change one partition at a time, or choose partition_by so that what belongs together has the "
                     "same values there"
                 )
-        plan_all(operations, self.working.tree, time_us)
+
+        self.plan(parts := parts_of(EntryKind.JOINT, data), index, check_preparable)
         keys: dict[int, Keys] = {}
-        parts: list[payload.Condition | payload.Operation] = [*conditions, *operations]
         for part in parts:
             info = LEASES if part.table == LEASES.id else self.working.table(part.table)
             keys[info.origin] = keys.get(info.origin, Keys()) | keys_of(part, info)
@@ -105,9 +104,7 @@ class TwoPhase:
         if time_us > first + DECIDE_US:
             self.working.applier.note_idle(index)
             return 0
-        conditions, operations = payload.decode_together(EntryKind.JOINT, data)
-        self.require(conditions)
-        self.operate(operations, index)
+        self.operate(parts_of(EntryKind.JOINT, data), index)
         self.decided[step.transaction] = Decision(time_us, step.numbers)
         return time_us
 

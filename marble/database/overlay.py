@@ -1,0 +1,158 @@
+"""The rows of one table as a transaction's own changes leave them, for its reads.
+
+The changes are executed by the applier, on a table in memory that has only their keys. So a read sees what the commit will do.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from marble._core.lsm import Memtable
+from marble._core.rows import KeyCodec, batch_of_columns
+from marble.database.read_set import KeysRead
+from marble.lsm import payload
+from marble.lsm.keyrange import KeyRange
+from marble.lsm.tree import Tree
+from marble.lsm.view import TableView
+from marble.lsm.working_state import WorkingState
+from marble.model.joint_changes import JointStep, StepKind
+from marble.model.requests import TableChange
+from marble.model.schema import TableInfo
+from marble.model.selection import filter_rows, take_rows
+from marble.types import EntryKind
+
+type LookUp = Callable[[pa.RecordBatch], tuple[pa.RecordBatch, list[KeysRead]]]
+"""Gives a row or nulls for each key, and what has to be validated if they are used."""
+
+type InPartition = Callable[[pa.RecordBatch, int], pa.BooleanArray]
+"""Says which of some keys belong to a partition."""
+
+_COMMIT = JointStep(StepKind.MAKE)
+
+
+def needs_stored_rows(change: TableChange) -> bool:
+    """Whether what `change` leaves depends on the rows that it finds."""
+    return change.kind is EntryKind.ADD or (change.kind is EntryKind.WRITE and bool(change.table.options.merge))
+
+
+def keys_of(table: TableInfo, rows: pa.RecordBatch) -> pa.RecordBatch:
+    """Of `rows`, which have the key columns under their names."""
+    return batch_of_columns([rows.column(name) for name in table.key], table.key_schema)
+
+
+class Overlay:
+    """One thread at a time applies changes. Any may read meanwhile.
+
+    Attributes
+    ----------
+    table
+        The schema version in which it gives rows. It takes changes of this and of earlier ones.
+    applied
+        How many changes it has.
+    """
+
+    def __init__(self, table: TableInfo, in_partition: InPartition) -> None:
+        self.table = table
+        self.applied = 0
+        options = replace(table.options, keep_before=False)
+        bare = replace(table, options=options, partitioning=None, indexes=(), span=None, promised=None, held=())
+        self._tree = Tree(bare, stored=False)
+        self._working = WorkingState.of(self._tree, time.time_ns() // 1000)
+        self._codec = KeyCodec(table.key_schema)
+        self._in_partition = in_partition
+        self._keys = Memtable(table.key_schema, table.key)
+        """Those that have been written or deleted one by one."""
+        self._deleted: list[TableChange] = []
+        """The range deletes."""
+        self._bases: dict[bytes, tuple[KeysRead, int]] = {}
+        """By key, the reads of rows that were merged into or added to. They are validated only if the result is read."""
+
+    @property
+    def view(self) -> TableView:
+        """Its rows."""
+        return self._tree.view(1, None)
+
+    @property
+    def hidden_rows_max(self) -> int | None:
+        """How many stored rows it may hide; None: any number."""
+        return None if self._deleted else self._keys.snapshot().row_count
+
+    def apply(self, changes: Sequence[TableChange], stored: LookUp) -> None:
+        """Execute those of `changes` that it does not have yet. Raises UsageError if the commit would."""
+        new = changes[self.applied :]
+        if needed := [self._keys_in(change) for change in new if needs_stored_rows(change)]:
+            self._load(pa.concat_batches(needed), stored)
+        for change in new:
+            self._execute(change)
+            self.applied += 1
+
+    def covers(self, keys: pa.RecordBatch) -> pa.BooleanArray:
+        """For which of `keys` it has the answer: a row, or that there is none."""
+        covered = self._keys.snapshot().get_many(keys)[1]
+        for deletion in self._deleted:
+            covered = pc.or_(covered, self._within(keys, deletion))
+        return covered
+
+    def bases_of(self, keys: pa.RecordBatch) -> list[KeysRead]:
+        """The reads on which its rows with these keys depend."""
+        return self._bases_of(self._codec.encode(keys).to_pylist()) if self._bases else []
+
+    def bases_in(self, ranges: Sequence[KeyRange]) -> list[KeysRead]:
+        """The same for all keys in `ranges`."""
+        return self._bases_of(key for key in [*self._bases] if any(key in each for each in ranges))
+
+    def _bases_of(self, keys: Iterable[bytes]) -> list[KeysRead]:
+        reads, rows = {}, defaultdict(list)
+        for read, row in filter(None, map(self._bases.get, keys)):
+            reads[id(read)] = read
+            rows[id(read)].append(row)
+        return [
+            read._replace(keys=take_rows(read.keys, rows[at]), found=read.found and read.found.take(rows[at]))
+            for at, read in reads.items()
+        ]
+
+    def _load(self, keys: pa.RecordBatch, stored: LookUp) -> None:
+        keys = filter_rows(keys, pc.invert(self.covers(keys)))
+        if not keys.num_rows:
+            return
+        rows, reads = stored(keys)
+        rows = filter_rows(rows, rows.column(self.table.key[0]).is_valid())
+        if rows.num_rows:
+            self._tree.write(pa.RecordBatch.from_arrays(rows.columns, schema=self.table.schema), 1)
+        self._keys.upsert(keys, 1)
+        for read in reads:
+            self._bases.update((key, (read, row)) for row, key in enumerate(self._codec.encode(read.keys).to_pylist()))
+
+    def _execute(self, change: TableChange) -> None:
+        if change.batch is None:
+            for keys in self.view.scan(self.table.key, keys=KeyRange(change.lower or b"", change.upper)):
+                keys = keys_of(self.table, keys)
+                if (doomed := filter_rows(keys, self._within(keys, change))).num_rows:
+                    self._execute(TableChange(EntryKind.DELETE, self.table, doomed))
+            self._deleted.append(change)
+            return
+        keys = self._keys_in(change)
+        if change.kind is EntryKind.ADD and not self.view.has(keys).true_count:
+            return  # Its condition will fail the commit.
+        self._working.applier.execute_operations(payload.encode_together([change], (), _COMMIT)[1], 1, self._working)
+        self._keys.upsert(keys, 1)
+
+    def _keys_in(self, change: TableChange) -> pa.RecordBatch:
+        assert change.batch is not None
+        return batch_of_columns([change.batch.column(name) for name in change.table.key], self.table.key_schema)
+
+    def _within(self, keys: pa.RecordBatch, deletion: TableChange) -> pa.BooleanArray:
+        lower, upper = deletion.lower or b"", deletion.upper
+        starts = [b"", lower] if upper is None else [b"", lower, max(lower, upper)]
+        order, (below, inside, *_) = self._codec.encode(keys).divide_at(starts)
+        within = np.zeros(keys.num_rows, bool)
+        within[order.to_numpy()[below:inside]] = True
+        found = pa.array(within)
+        return found if deletion.partition is None else pc.and_(found, self._in_partition(keys, deletion.partition))
