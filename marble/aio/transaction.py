@@ -35,9 +35,10 @@ async def committed(calls: Calls, work: Workspace) -> int | None:
 
 
 async def after_previous(calls: Calls, work: Workspace) -> None:
-    """Wait until `work` need not wait for the transaction before it."""
+    """As `Workspace.await_previous`."""
     if work.previous is not None and work.previous.commit is not None:
         await calls.here.done(work.previous.commit, lambda _: None)
+        work.await_previous()
 
 
 class Transaction(AsyncOnly):

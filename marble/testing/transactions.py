@@ -118,6 +118,8 @@ class _Client:
         self._usual = loop.between(0, len(self._tables) - 1) if after is None else self._usual
         if after is None and loop.chance(0.2):
             self._act(self._read_twins, lambda: self._begin(None, None))
+        elif loop.chance(0.15):
+            self._act(self._write_twins, self._commit)
         else:
             self._go_on(loop.between(1, 5))
 

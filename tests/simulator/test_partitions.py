@@ -36,6 +36,18 @@ def test_money_moves_between_partitions_and_none_is_lost() -> None:
     assert any("payments" in simulate("payments", seed, STEPS).injected for seed in (3, 4, 1, 2))
 
 
+@pytest.mark.slow
+def test_transactions_are_strictly_serializable_while_clients_and_leaders_die() -> None:
+    injected = simulate("transactions", 1, 12_000).injected
+    kinds = (
+        "serializable transactions",
+        "staged transactions",
+        "pipelined transactions",
+        "clients that died in a transaction",
+    )
+    assert all(map(injected.get, (*kinds, "transactions that conflicted", "snapshots of partitions", "power losses")))
+
+
 @pytest.mark.long
 def test_a_subscriber_at_a_replica_that_has_left_its_partition_loses_nothing() -> None:
     assert "followed tables" in simulate("placement", 3489229369, STEPS).injected
@@ -49,7 +61,7 @@ def test_a_backup_taken_meanwhile_becomes_another_cluster(seed: int) -> None:
 
 @pytest.mark.long(sample=3)
 @pytest.mark.parametrize("offset", range(2))
-@pytest.mark.parametrize("plan", ["placement", "payments", "cluster-backups"])
+@pytest.mark.parametrize("plan", ["placement", "payments", "transactions", "cluster-backups"])
 def test_fresh_seeds(plan: str, offset: int) -> None:
     print(f"repeat with MARBLE_TEST_SEED={FRESH_SEED}")
     assert simulate(plan, FRESH_SEED + offset, STEPS).committed > 0
