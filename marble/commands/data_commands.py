@@ -67,7 +67,7 @@ def add_data_commands(commands: Any) -> None:
     export.add_argument("table", metavar="TABLE")
     _add_file_options(export, "output")
     export.add_argument(
-        "--at", choices=["now"], help="read all partitions at one timestamp, so that no transaction is partly included"
+        "--at", choices=["now"], help="read all partitions at one timestamp, which also orders separate writes"
     )
     export.set_defaults(command=telling_of_silence(_export))
 

@@ -377,7 +377,6 @@ class Database:
     def drop_table(self, name: str) -> int:
         """Drop `name` with all its rows. Returns the index at which that is committed and durable."""
         refuse_in_block(self._router, "Database.drop_table")
-        Table._redefined += 1
         index = self._router.drop_table(self.table(name).info)
         self._kept.pop(name, None)
         return index

@@ -91,9 +91,6 @@ _NOT_IN_PYTHON: Final = (OverflowError, ValueError)
 class Table:
     """A replicated table: rows of one Arrow schema, at most one for each value of the primary key."""
 
-    _redefined = 0
-    """Grows when this process alters or drops a table: an open transaction then looks its names up again."""
-
     _work: Workspace | None = None
     """The transaction that its calls belong to, on whichever thread."""
 
@@ -274,7 +271,6 @@ class Table:
         if self._all is not None:
             raise UsageError(f"all partitions of table {self.name!r} have the same columns: alter the whole table")
         refuse_in_block(self._router, "Table.alter")
-        Table._redefined += 1
         wanted = Wanted(add, drop, rename, widen, default)
         present, replay = self._present(), self._replay
         remaining = not_added if not exist_ok else left_to_do if replay is None else replay.take
@@ -390,12 +386,14 @@ class Table:
     def _owned(self, route: Route, data: object, before_each: Callable[[], object]) -> Iterator[pa.RecordBatch]:
         """The rows of `data` as they are to be written, in memory that the caller cannot change."""
         info, bytes_max = route.table, self._router.entry_bytes_max
-        pieces = (
-            part for batch in to_batches(rows_for(info, data)) if batch.num_rows for part in parts(batch, bytes_max)
-        )
-        for rows in gathered((self._rows(info, copied(piece)) for piece in pieces), bytes_max):
-            before_each()
-            yield rows
+
+        def pieces() -> Iterator[pa.RecordBatch]:
+            for batch in to_batches(rows_for(info, data)):
+                for part in parts(batch, bytes_max) if batch.num_rows else ():
+                    before_each()
+                    yield self._rows(info, copied(part))
+
+        return gathered(pieces(), bytes_max)
 
     def _write_stream(
         self, data: object, if_absent: bool = False, before_each: Callable[[], object] = lambda: None

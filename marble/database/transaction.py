@@ -85,7 +85,7 @@ class Transaction:
         self._work: Workspace | None = None
         self._previous: Workspace | None = None
         self._around: Block | None = None
-        self._found: dict[tuple[str, int], Table] = {}
+        self._found: dict[str, Table] = {}
         self.index: int | None = None
 
     def get(self, table: Table | str, key: object, *, validate: bool = True) -> dict[str, Any] | None:
@@ -256,10 +256,9 @@ class Transaction:
         return whole if table._all is None else whole.partition(table._number)
 
     def _named(self, name: str) -> Table:
-        known = check_table_name(name), Table._redefined
-        if known not in self._found:
-            self._found[known] = self._find(name)
-        return self._found[known]
+        if check_table_name(name) not in self._found:
+            self._found[name] = self._find(name)
+        return self._found[name]
 
     def _begin(self, work: Workspace | None = None) -> Workspace:
         """Open the block, with `work` or a new workspace."""

@@ -78,7 +78,8 @@ ACTIONS: Final = {
     "groups": 'How this node stands in each group that it shares with others: {"groups": {group: {"members", "outgoing", "leader_id", '
     '"lacks_files", "last_term", "last_index", "entry_time_us"}}}. No body.',
     "health": 'How each component of this node is: {"live", "ready", "healthy", "components": {name: {"healthy", "detail"}}}. No body.',
-    "hold_tables": 'Let this node keep tables as they are now, for reads with at_index. Body {"ids": [..]}; answers {"index", "token"}. '
+    "hold_tables": 'Let this node keep tables as they are now, or at a "moment", for later reads. Body {"ids": [..]}; '
+    'answers {"index", "token"}. '
     f"A hold ends {UNREAD_MAX_S:g} s after the last such read began, or when {HOLDS_MAX} others of its group were used since.",
     "index_table": 'Add an index to a table, or drop one. Body {"name", "id", "columns": [..], "dropped"}; answers {"changed"}.',
     "lease": 'Take, renew or release a lease. Body: the payload of a LEASE; answers {"index", "term", "value"}.',

@@ -100,7 +100,8 @@ def test_a_stream_whose_write_is_cancelled_ends_there(connect: Connect, if_absen
             found = (await table.scan(["id"]).to_table())["id"].to_pylist()
             # What was sent is written, without a gap; one more batch had been read.
             assert found == list(range(len(found)))
-            assert next(given) == len(found) + 1
+            assert found == [0] if if_absent else next(given) == len(found) + 1
+            assert next(given) < 100_000
             await db.drop_table("endless")
 
     run(main)

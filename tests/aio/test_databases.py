@@ -124,7 +124,7 @@ def test_transactions_have_conditions_and_leases(connect: Connect) -> None:
     run(main)
 
 
-def test_who_writes_beside_a_transaction_is_warned(connect: Connect) -> None:
+def test_only_the_task_of_a_block_belongs_to_it(connect: Connect) -> None:
     async def main() -> None:
         async with connect() as db:
             table = await db.create_table("beside", SCHEMA, ["id"])
@@ -140,12 +140,11 @@ def test_who_writes_beside_a_transaction_is_warned(connect: Connect) -> None:
                 t.write(table, rows(0, 1))
                 entered.set()
                 await done.wait()
-                with pytest.warns(
-                    UserWarning, match=r"not with the transaction around it: use t\.write\(table, \.\.\.\)"
-                ):
-                    await table.write(rows(2, 3))
+                await table.write(rows(2, 3))
+                assert await asyncio.create_task(table.count_rows()) == 1
+                assert await asyncio.gather(t.get(table, 0), t.get(table, 2)) == [*rows(0, 3).to_pylist()[::2]]
             await task
-            await table.delete(0)
+            assert await table.count_rows() == 3
             await db.drop_table("beside")
 
     run(main)

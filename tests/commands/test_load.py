@@ -60,7 +60,8 @@ def test_an_error_has_a_line_of_its_own_on_a_terminal(
     capfd: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "a.csv").write_text("id,n\n1,1\n")
-    (tmp_path / "b.csv").touch()
+    (tmp_path / "b.csv").write_text("id,n\n,1\n")
+    assert run(capfd, "load", tmp_path / "db", "t", tmp_path / "a.csv", "--key", "id")[0] == 0
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.setattr(load, "TELL_S", 0.0)
     status, _, err = run(capfd, "load", tmp_path / "db", "t", tmp_path / "a.csv", tmp_path / "b.csv", "--key", "id")

@@ -178,9 +178,12 @@ def test_a_wrong_value_at_the_end_leaves_nothing(
     status, _, err = run(capfd, "load", db, "t", bad, "--key", "id")
     assert (status, err.count("\n"), db.exists()) == (2, 1, False)
     assert "line 1002" in err
-    status, _, err = run(capfd, "load", db, "t", good, bad, "--key", "id")
-    assert (status, len(rows(db))) == (2, 1)
-    assert "up to 1 rows were loaded before that" in err
+    assert (run(capfd, "load", db, "t", good, bad, "--key", "id")[0], db.exists()) == (2, False)
+    assert run(capfd, "load", db, "t", good, "--key", "id")[0] == 0
+    good.write_text("id,v\n-2,2024-01-01\n")
+    for steps in ([], ["--in-steps"]):
+        assert (run(capfd, "load", db, "t", good, bad, *steps)[0], len(rows(db))) == (2, 1)
+    assert (run(capfd, "load", db, "t", good, good, "--in-steps")[0], len(rows(db))) == (0, 2)
 
 
 @pytest.mark.parametrize("kept", [0, 5000, 1 << 20])

@@ -178,7 +178,7 @@ def _parse_descriptor(data: bytes) -> None:
     descriptor = flight.FlightDescriptor.for_path(*path)
     name, _, rest = service._path(descriptor, (wire.GET, wire.UPSERT, wire.DELETE))
     assert name == path[0].decode()
-    service._moment(rest)
+    service._state(rest)
 
 
 def _changes() -> list[bytes]:

@@ -11,7 +11,6 @@ import pyarrow as pa
 
 import marble
 from marble.database import Database, Table
-from marble.database.window import commit
 from marble.errors import ConditionError, UsageError
 from marble.model.changes import ALTER, BEFORE, DELETE, DELETE_RANGE, DROP, END, KEY, OPERATION, WRITE
 from marble.model.requests import TableChange
@@ -134,7 +133,7 @@ class Mirror:
             first = end
 
     def _change(self, change: TableChange) -> None:
-        commit(self.db._router, [change])
+        self.db._router.run(self.db._router.change([change]))
 
     def rows(self, name: str) -> list[dict[str, object]]:
         return self.db.table(name).scan().to_table().to_pylist()

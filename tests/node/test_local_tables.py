@@ -59,7 +59,7 @@ def test_a_transaction_is_of_one_kind(tmp_path: Path) -> None:
         with db.transaction() as t:
             t.write(mine, rows(0, 2))
             t.write("mine", rows(5, 1))
-            with pytest.raises(UsageError, match="cannot change in one transaction"):
+            with pytest.raises(UsageError, match="cannot be in one transaction"):
                 t.write(shared, rows(0, 1))
         assert mine.count_rows() == 3
         assert shared.count_rows() == 0

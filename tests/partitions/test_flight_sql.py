@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import adbc_driver_flightsql.dbapi as adbc
 import pyarrow as pa
@@ -17,7 +16,6 @@ import marble
 from marble.config import SqlConfig
 from marble.model.requests import TableChange
 from marble.server.caller_partitions import TIMEOUT_S, CallerPartitions
-from marble.server.sql_caller import _CallerRoute
 from marble.transport.security.files import Credentials
 from marble.types import EntryKind
 
@@ -109,36 +107,11 @@ def test_rows_of_parameters_may_change_one_row_again(cursor: adbc.Cursor, db: ma
     assert ask(cursor, "select price from orders where customer >= 3 order by customer") == [(4.0,), (5.0,)]
 
 
-@pytest.mark.long(sample=1)
-def test_a_call_that_has_changed_rows_does_not_say_that_it_may_be_repeated(
-    cursor: adbc.Cursor, db: marble.Database, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    read = _CallerRoute.get_many_indexed
-
-    def of_one(self: _CallerRoute, keys: pa.RecordBatch, *rest: Any) -> tuple[pa.RecordBatch, int]:
-        if keys["customer"][0].as_py() == 3:
-            raise marble.UnavailableError("no leader")
-        return read(self, keys, *rest)
-
-    monkeypatch.setattr(_CallerRoute, "get_many_indexed", of_one)
-    text = "update orders set price = price + 1 where customer = ? and id = 1"
-    with pytest.raises(adbc.Error, match="no leader") as refusal:
-        cursor.executemany(text, [(3,), (2,)])
-    assert "has changed" not in str(refusal.value)
-    with pytest.raises(adbc.Error, match="has changed some of its rows, and could not go on: no leader"):
-        cursor.executemany(text, [(2,), (3,)])
-    assert db.table("orders").get((2, 1))["price"] == 4.5
-
-
-@pytest.mark.long(sample=1)
-def test_a_wrong_row_of_parameters_tells_of_those_that_were_done(cursor: adbc.Cursor, db: marble.Database) -> None:
+def test_a_wrong_row_of_parameters_undoes_those_before_it(cursor: adbc.Cursor, db: marble.Database) -> None:
     text = "update orders set price = cast(? as double) where customer = ? and id = 1"
-    with pytest.raises(adbc.Error, match="convert") as refusal:
-        cursor.executemany(text, [("much", 1), ("8", 2)])
-    assert "has changed" not in str(refusal.value)
-    with pytest.raises(adbc.Error, match=r"has changed some of its rows, and could not go on: .*convert"):
+    with pytest.raises(adbc.Error, match="convert"):
         cursor.executemany(text, [("8", 2), ("much", 1)])
-    assert db.table("orders").get((2, 1))["price"] == 8
+    assert db.table("orders").get((2, 1))["price"] == 3.5
 
 
 @pytest.mark.long(sample=1)
@@ -250,7 +223,7 @@ def test_a_partition_that_is_gone_holds_nobody_up(hasty: Cluster) -> None:
     ):
         for text in ("select count(*) from orders", "delete from orders"):
             begun = time.monotonic()
-            with pytest.raises(adbc.Error, match=r"partition . cannot be reached|took longer than 2 s"):
+            with pytest.raises(adbc.Error, match=r"cannot be reached|connection is refused|took longer than 2 s"):
                 ask(cursor, text)
             assert time.monotonic() - begun < 15, "longer than a query may take"
         hasty.start_node(lost)

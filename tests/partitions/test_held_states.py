@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -16,6 +17,7 @@ from marble.errors import UnavailableError
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.router.held_states import HeldStates
+from marble.router.snapshots import Snapshots
 
 PARTITIONS = 8
 
@@ -34,9 +36,9 @@ def held(monkeypatch: pytest.MonkeyPatch) -> list[RemoteReads]:
     asked: list[RemoteReads] = []
     hold = RemoteReads.hold
 
-    def noted(remote: RemoteReads, tables: Sequence[Any], query: ExitStack) -> Any:
+    def noted(remote: RemoteReads, tables: Sequence[Any], *rest: Any) -> Any:
         asked.append(remote)
-        return hold(remote, tables, query)
+        return hold(remote, tables, *rest)
 
     monkeypatch.setattr(RemoteReads, "hold", noted)
     return asked
@@ -64,9 +66,9 @@ def test_partitions_are_held_side_by_side(db: marble.Database, monkeypatch: pyte
     together = threading.Barrier(PARTITIONS)
     hold = RemoteReads.hold
 
-    def met(remote: RemoteReads, tables: Sequence[Any], query: ExitStack) -> Any:
+    def met(remote: RemoteReads, tables: Sequence[Any], *rest: Any) -> Any:
         together.wait(30)
-        return hold(remote, tables, query)
+        return hold(remote, tables, *rest)
 
     monkeypatch.setattr(RemoteReads, "hold", met)
     assert db.sql("select count(*) as n from events a join events b using (id)").to_pylist() == [{"n": 100}]
@@ -74,18 +76,20 @@ def test_partitions_are_held_side_by_side(db: marble.Database, monkeypatch: pyte
 
 def test_a_partition_is_asked_again_if_it_could_not_be_held() -> None:
     class Hasty:
-        asked = 0
+        asked = number = 0
 
         def read(self, read: Callable[[Any], object]) -> object:
             return read(self)
 
-        def hold(self, tables: Sequence[TableInfo], query: ExitStack) -> Callable[..., str]:
+        def hold(self, tables: Sequence[TableInfo], *rest: Any) -> Callable[..., Any]:
             self.asked += 1
             if self.asked == 1:
                 raise UnavailableError("nobody leads")
-            return lambda table, request: f"state {self.asked}"
+            return lambda table, request: SimpleNamespace(index=self.asked)
 
-    group, states, table = cast(Any, Hasty()), HeldStates(ExitStack()), TableInfo(1, "events", SCHEMA, ("id",))
+    table = TableInfo(1, "events", SCHEMA, ("id",))
+    route = cast(Any, SimpleNamespace(group=Hasty(), table=table))
+    states = HeldStates([table], lambda _: route, lambda _: route, ExitStack(), Snapshots().begin())
     with pytest.raises(UnavailableError):
-        states.scan(group, table, ScanRequest(), lambda: [table])
-    assert [states.scan(group, table, ScanRequest(), lambda: [table]) for _ in range(3)] == ["state 2"] * 3
+        states.scan(table, ScanRequest())
+    assert [states.scan(table, ScanRequest()).index for _ in range(3)] == [2] * 3

@@ -26,7 +26,7 @@ from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.node.local_replica import LocalReplica
 from marble.replica.cluster_clock import NodeClocks
-from marble.router.partition_reads import MOMENT_AHEAD_US
+from marble.router.snapshots import ANNOUNCE_US, MOMENT_AHEAD_US
 from marble.router.tasks import CALLS_MAX
 from marble.types import EntryKind
 
@@ -97,7 +97,7 @@ def test_only_so_many_moments_are_kept() -> None:
 
 
 def test_a_scan_of_one_partition_of_many_waits_for_that_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    status, view, times = LocalReplica.status, LocalReplica.view_moment, []
+    status, view, times = LocalReplica.status, LocalReplica.views_at_moment, []
 
     def tell(self: LocalReplica) -> dict[str, Any]:
         said = status(self)
@@ -112,9 +112,9 @@ def test_a_scan_of_one_partition_of_many_waits_for_that_one(tmp_path: Path, monk
         table = db.create_table("t", SCHEMA, ["id"], partitions=2 * CALLS_MAX, partition_by=marble.ranges)
         table.write(some_rows([1], 0))
         monkeypatch.setattr(LocalReplica, "status", tell)
-        monkeypatch.setattr(LocalReplica, "view_moment", view_moment)
+        monkeypatch.setattr(LocalReplica, "views_at_moment", view_moment)
         assert table.scan(at="now").to_table().num_rows == 1
-    assert times[1] - times[0] == MOMENT_AHEAD_US
+    assert times[1] - times[0] == MOMENT_AHEAD_US + ANNOUNCE_US
 
 
 @pytest.fixture(params=["client", "embedded node", "file"])

@@ -188,18 +188,6 @@ def test_queries_run_over_all_partitions(db: marble.Database, table: marble.Tabl
     assert db.sql("select id from orders where customer = 5 and id = 45").to_pylist() == [{"id": 45}]
 
 
-def test_a_refusal_of_one_partition_tells_of_those_that_have_their_rows(tmp_path: Path) -> None:
-    """Who mends the row and writes all again would count the others twice."""
-    with marble.open(tmp_path / "db") as db:
-        schema = pa.schema([("id", pa.int64()), ("n", pa.int8())])
-        table = db.create_table("sums", schema, ["id"], partitions=2, merge={"n": "sum"})
-        table.write({"id": 0, "n": 100})
-        with pytest.raises(UsageError, match=r"^(?!.*done their part).*too large"):
-            table.write({"id": 0, "n": 100})
-        with pytest.raises(UsageError, match=r"1 of 2 partitions have done their part.*too large"):
-            table.write([{"id": each, "n": 100} for each in range(20)])
-
-
 @pytest.mark.parametrize("partition_by", [None, marble.ranges])
 def test_writes_that_go_out_together_fit_into_an_entry(tmp_path: Path, partition_by: object) -> None:
     schema = pa.schema([("id", pa.int64()), ("text", pa.string())])

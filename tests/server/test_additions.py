@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 
 import marble
-from marble.database import Database, Table, sql_changes
+from marble.database import Database, Table, sql_adjustments, sql_changes
 from marble.errors import ConditionError, UsageError
 from marble.lsm import outcomes
 
@@ -40,7 +40,7 @@ def add(db: Database, *additions: tuple[Table, object, dict[str, Any]]) -> None:
 
 
 def test_sql_takes_items_without_reading_them(db: Database, stock: Table, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sql_changes._Change, "_change", None)  # Whoever reads the row first fails.
+    monkeypatch.setattr(sql_changes.Asking, "read", None)  # A statement that reads the row fails.
 
     def buy(_: int) -> bool:
         done = db.sql("update stock set count = count - ? where item = ? and count >= 7", [7, "pen"])
@@ -101,13 +101,6 @@ def test_what_cannot_be_added(db: Database, stock: Table) -> None:
     with pytest.raises(ConditionError, match="there is no row"):
         add(db, (stock, "pen", {"count": 1}), (stock, "nib", {"count": 1}))
 
-    def add_to_what_is_deleted() -> None:
-        with db.transaction() as t:
-            t.delete(stock, "pen")
-            t.add(stock, "pen", {"count": 1})
-
-    with pytest.raises(UsageError, match="no row to which something could be added"):
-        add_to_what_is_deleted()
     with pytest.raises(UsageError, match=r"column 'count' is .* does not hold what comes of adding"):
         add(db, (stock, "pen", {"count": 2**63 - 1}))
     assert stock.get("pen")["count"] == 50
@@ -144,14 +137,14 @@ def test_an_update_by_one_entry_leaves_what_reading_the_row_does(
     )
     draw = random.Random(7)
     alone = 0
-    adjust = sql_changes._adjust
+    adjust = sql_adjustments._adjustment
 
     def counted(*arguments: Any) -> int | None:
         nonlocal alone
-        alone += 1
-        return adjust(*arguments)
+        alone += (found := adjust(*arguments)) is not None
+        return found
 
-    monkeypatch.setattr(sql_changes, "_adjust", counted)
+    monkeypatch.setattr(sql_adjustments, "_adjustment", counted)
     with marble.open(":memory:") as db:
         rows = [
             {
@@ -178,7 +171,7 @@ def test_an_update_by_one_entry_leaves_what_reading_the_row_does(
             for name in ("one", "other"):
                 with monkeypatch.context() as way:
                     if name == "other":
-                        way.setattr(sql_changes, "adjustment", lambda *_: None)
+                        way.setattr(sql_adjustments, "_adjustment", lambda *_: None)
                     try:
                         done = db.sql(f"update {name} set {sets[0]} where {' and '.join(where)}")
                         said.append(done["index"][0].is_valid)

@@ -12,7 +12,6 @@ import pytest
 from server.cluster import WAIT_S, Cluster, eventually, free_endpoints
 
 import marble
-import marble.database.sql_changes as sql_changes
 from marble.commands.cli import main
 from marble.config import SqlConfig
 
@@ -79,14 +78,14 @@ def test_the_first_write_into_a_partition_or_through_a_follower_is_cut(make_clus
 
 
 @pytest.mark.parametrize("ending", ["", "on conflict do nothing", "on conflict do update set v = excluded.v"])
-def test_inserts_go_in_steps(url: str, ending: str) -> None:
+def test_inserts_may_exceed_an_entry(url: str, ending: str) -> None:
     with marble.connect(url, timeout_s=WAIT_S) as db:
         db.sql(f"insert into t select range, repeat('x', 200) from range({COUNT}) {ending}")
         assert db.table("t").scan().to_table() == ROWS
 
 
 @pytest.mark.parametrize("by_flight_sql", [False, True])
-def test_an_update_that_makes_rows_large_goes_in_steps(url: str, by_flight_sql: bool) -> None:
+def test_an_update_that_makes_rows_large_may_exceed_an_entry(url: str, by_flight_sql: bool) -> None:
     text = "update t set v = repeat(v, 200) where k >= 0"
     with marble.connect(url, timeout_s=WAIT_S) as db, adbc.connect(url, autocommit=True) as other:
         db.table("t").write(pa.table({"k": range(COUNT), "v": ["x"] * COUNT}))
@@ -96,17 +95,6 @@ def test_an_update_that_makes_rows_large_goes_in_steps(url: str, by_flight_sql: 
         else:
             db.sql(text)
         assert db.table("t").scan().to_table() == ROWS
-
-
-def test_an_update_in_steps_reads_its_rows_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    read_rows, read = sql_changes.read_rows, list[int]()
-    monkeypatch.setattr(sql_changes, "read_rows", lambda *given: read.append(len(given[2])) or read_rows(*given))
-    monkeypatch.setattr(sql_changes, "ENTRY_BYTES_MAX", ROWS.nbytes // 16)
-    with marble.open(tmp_path / "db") as db:
-        db.create_table("t", ROWS.schema, ["k"]).write(ROWS)
-        db.sql("update t set v = 'y' where k >= 0")
-        assert db.sql("select count(*) as n from t where v = 'y'")["n"].to_pylist() == [COUNT]
-    assert sum(read) == 2 * COUNT
 
 
 def test_rows_that_share_their_texts_are_ingested(url: str) -> None:

@@ -33,7 +33,7 @@ from marble.config import SqlConfig
 from marble.errors import ProtocolError, UsageError
 from marble.model.schema import TableInfo
 from marble.server import sql_transactions
-from marble.server.ingestion import fitted, looked_ahead
+from marble.server.ingestion import checked_whole, fitted
 from marble.transport.wire.errors import Unsupported
 
 SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string())])
@@ -129,12 +129,9 @@ def test_a_duplicate_key_changes_nothing(connection: adbc.Connection, cluster: C
             with pytest.raises(adbc.Error, match="duplicate key"):
                 cursor.adbc_ingest("t", given, mode="append")
         assert table.scan().to_table() == ROWS
-        # These run row by row. Over partitions each is a step.
-        with pytest.raises(
-            adbc.Error, match="changed some of its rows.*duplicate key" if partitions else "duplicate key"
-        ):
+        with pytest.raises(adbc.Error, match="duplicate key"):  # These run row by row.
             cursor.executemany("insert into t values (? + 0, ?)", [(4, "first"), (4, "second")])
-        assert table.get(4) == ({"id": 4, "name": "first"} if partitions else None)
+        assert table.get(4) is None
 
 
 def test_ingested_rows_are_merged_in_a_table_with_merge_operators(
@@ -343,21 +340,18 @@ def test_returning(connection: adbc.Connection) -> None:
         assert ask(cursor, "select * from people order by id") == [(1, "a"), (7, "g")]
 
 
-def test_changes_by_any_column(connection: adbc.Connection, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """At one index, or in steps if there are many rows."""
+def test_changes_by_any_column(connection: adbc.Connection, cluster: Cluster) -> None:
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
         people = db.table("people")
-        for steps in (1, 2):
-            since = people.write(ROWS)
-            cursor.execute("update people set name = coalesce(name, '') || ? where name is null or id > 2", ["!"])
-            assert cursor.rowcount in (-1, 2)
-            assert ask(cursor, "select name from people order by id") == [("a",), ("!",), ("ç!",)]
-            cursor.execute("delete from people where name like '%!'")
-            assert people.scan().to_table().to_pylist() == [{"id": 1, "name": "a"}]
-            with people.changes(since=since, timeout_s=0) as changes:
-                found = [change["_marble_index"] for batch in changes for change in batch.to_pylist()]
-            assert (len(found), len(set(found))) == (4, 2 * steps)
-            monkeypatch.setattr(sql_changes, "ENTRY_ROWS_MAX", 1)
+        since = people.write(ROWS)
+        cursor.execute("update people set name = coalesce(name, '') || ? where name is null or id > 2", ["!"])
+        assert cursor.rowcount in (-1, 2)
+        assert ask(cursor, "select name from people order by id") == [("a",), ("!",), ("ç!",)]
+        cursor.execute("delete from people where name like '%!'")
+        assert people.scan().to_table().to_pylist() == [{"id": 1, "name": "a"}]
+        with people.changes(since=since, timeout_s=0) as changes:
+            found = [change["_marble_index"] for batch in changes for change in batch.to_pylist()]
+        assert (len(found), len(set(found))) == (4, 2)
 
 
 @pytest.mark.long
@@ -391,8 +385,8 @@ def test_connections_that_change_one_row_take_turns(
             for _ in range(4):
                 cursor.executemany("update people set name = name || ? where id = ?", [("a", 1)])
 
-    read, attempts = sql_changes.read_rows, []
-    monkeypatch.setattr(sql_changes, "read_rows", lambda *args: attempts.append(1) or read(*args))
+    read, attempts = sql_changes.Asking.read, []
+    monkeypatch.setattr(sql_changes.Asking, "read", lambda *args: attempts.append(1) or read(*args))
     with ThreadPoolExecutor(20) as pool, connection.cursor() as cursor:
         list(pool.map(append, range(20)))
         cursor.execute("select length(name) from people where id = 1")
@@ -413,7 +407,7 @@ def test_ingestion(connection: adbc.Connection) -> None:
 
 
 @pytest.mark.parametrize("failure", [marble.UnavailableError("no leader"), UsageError("no such rows")])
-def test_an_ingestion_that_breaks_off_says_that_rows_were_written(
+def test_an_ingestion_that_breaks_off_writes_nothing(
     connection: adbc.Connection, monkeypatch: pytest.MonkeyPatch, failure: Exception
 ) -> None:
     def one_batch(*given: object) -> Iterator[pa.RecordBatch]:
@@ -422,9 +416,9 @@ def test_an_ingestion_that_breaks_off_says_that_rows_were_written(
 
     monkeypatch.setattr(flight_sql, "fitted", one_batch)
     with connection.cursor() as cursor:
-        with pytest.raises(adbc.Error, match=f"has changed some of its rows, and could not go on: {failure}"):
+        with pytest.raises(adbc.Error, match=str(failure)):
             cursor.adbc_ingest("people", pa.table({"id": [7], "name": ["g"]}), mode="append")
-        assert ask(cursor, "select name from people where id = 7") == [("g",)]
+        assert ask(cursor, "select name from people where id = 7") == []
 
 
 def test_a_replacement_that_breaks_off_says_that_the_table_is_gone(
@@ -435,7 +429,7 @@ def test_a_replacement_that_breaks_off_says_that_the_table_is_gone(
 
     monkeypatch.setattr(flight_sql, "tables_wire", SimpleNamespace(decode_table_info=no_leader))
     with connection.cursor() as cursor, pytest.raises(adbc.Error, match=r"'people' was dropped.*create it.*no leader"):
-        cursor.adbc_ingest("people", ROWS, mode="replace")
+        cursor.adbc_ingest("people", ROWS.rename_columns(["id", "other"]), mode="replace")
 
 
 NULL_KEY = pa.table({"id": pa.array([1, None], pa.int64()), "name": ["x", "y"]})
@@ -465,7 +459,7 @@ def test_a_row_that_fits_no_entry_is_refused_before_a_table_goes() -> None:
     people = TableInfo(1, "people", SCHEMA, ("id",))
     rows = pa.table([[1, 2], ["x" * 3000, "x" * 5000]], schema=SCHEMA)
     with pytest.raises(UsageError, match=r"a row has 5,0.. bytes, more than fit in max_entry_size"):
-        looked_ahead(fitted([SimpleNamespace(data=batch) for batch in rows.to_batches()], people, 4096), people)
+        checked_whole(fitted([SimpleNamespace(data=batch) for batch in rows.to_batches()], people, 4096), people, None)
 
 
 def test_a_replacement_keeps_the_options_that_fit(cluster: Cluster, connection: adbc.Connection) -> None:
@@ -638,7 +632,8 @@ def test_rows_of_parameters_are_left_alone_once_they_are_cancelled(
 ) -> None:
     contexts: list[flight.ServerCallContext] = []
     runs, ended = itertools.count(1), threading.Event()
-    run, run_counting = sql.run, flight_sql.FlightSql._run_counting
+    method = "run" if text.startswith("select") else "_change"
+    run, run_counting = getattr(sql.Statements, method), flight_sql.FlightSql._run_counting
 
     def run_and_cancel(*args: Any) -> pa.Table:
         found = run(*args)
@@ -657,13 +652,13 @@ def test_rows_of_parameters_are_left_alone_once_they_are_cancelled(
     with marble.connect("grpc://" + ",".join(cluster.config.endpoints.values())) as db, connection.cursor() as cursor:
         table = db.create_table("counts", pa.schema({"k": pa.int64(), "n": pa.int64()}), ["k"], partitions=partitions)
         table.write({"k": 1, "n": 0})
-        monkeypatch.setattr(sql, "run", run_and_cancel)
+        monkeypatch.setattr(sql.Statements, method, run_and_cancel)
         monkeypatch.setattr(flight_sql.FlightSql, "_run_counting", run_to_end)
         with pytest.raises(adbc.Error, match=r"(?i)cancel"):
             cursor.executemany(text, [(1,)] * 50)
         assert ended.wait(30)
         assert next(runs) == 4
-        assert table.get(1)["n"] == (3 if partitions and text.startswith("update") else 0)
+        assert table.get(1)["n"] == 0
 
 
 @pytest.mark.parametrize(

@@ -303,9 +303,9 @@ def test_a_follower_judges_who_restores_by_his_certificate(tmp_path: Path) -> No
 def test_he_neither_holds_them_nor_reads_what_others_hold(server: marble.RaftServer, db: marble.Database) -> None:
     both = db.tables()
     with marble.connect(f"grpc://{server.endpoint}", token=TENANT) as tenant, contextlib.ExitStack() as query:
-        read = tenant._router.hold(both, query)
+        read = tenant._router.cluster.hold(both, query, None)
         assert [[*hold.views] for hold in server.backend.node.held_views._groups[0].values()] == [["mine"]]
-        db._router.hold(both, query)
+        db._router.cluster.hold(both, query, None)
         with pytest.raises(ForbiddenError):
             read(db.table("theirs").info, ScanRequest())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -46,15 +47,16 @@ def test_a_filter_on_a_column_that_was_widened(db: marble.Database) -> None:
 def test_a_name_means_one_column_in_all_partitions(
     db: marble.Database, monkeypatch: pytest.MonkeyPatch, wanted: pc.Expression | None
 ) -> None:
-    table, begin = filled(db, partitions=2), PartitionReads._begin_at
+    table, begin, calls = filled(db, partitions=2), PartitionReads._begin, itertools.count()
 
     def one_before(*given: Any) -> list[Any]:
-        monkeypatch.setattr(PartitionReads, "_begin_at", begin)
+        if next(calls):
+            return begin(*given)
         first, _ = begin(*given)
         db.table("t").alter(rename={"a": "b", "b": "a"})
         return [first, begin(*given)[1]]
 
-    monkeypatch.setattr(PartitionReads, "_begin_at", one_before)
+    monkeypatch.setattr(PartitionReads, "_begin", one_before)
     assert table.scan(["a"], wanted).to_table()["a"].to_pylist() == [2] * len(ROWS)
 
 

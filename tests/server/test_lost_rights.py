@@ -21,7 +21,7 @@ import marble
 from marble._core.router import Pending
 from marble.client import call_streams
 from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig
-from marble.database import Table
+from marble.database import Table, sql
 from marble.errors import ForbiddenError, OutcomeUnknownError, UnauthenticatedError
 from marble.router.partial_outcomes import combined
 from marble.runtime.metrics import Metrics
@@ -119,13 +119,15 @@ def test_who_may_read_partitions_no_more_is_told_so(node: Node) -> None:
                     read()
 
 
-def test_an_ingestion_ends_with_the_rights(node: Node) -> None:
+def test_an_ingestion_ends_with_the_rights(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    has_begun, appended = threading.Event(), sql.appended
+    monkeypatch.setattr(sql, "appended", lambda *given: has_begun.set() or appended(*given))
     with marble.connect(node.url, token=ADMIN) as ops:
         # With a merge operator, the same key may come again.
         table = ops.create_table("t", SCHEMA.append(pa.field("n", pa.int64())), key=["id"], merge={"n": "count"})
 
         def batches() -> Iterator[pa.RecordBatch]:
-            while not table.count_rows():  # The driver holds some back.
+            while not has_begun.is_set():  # The driver holds some back.
                 yield rows(1)
             take_back(node, LEAVER, STAYS)
             yield rows(2)
@@ -133,9 +135,9 @@ def test_an_ingestion_ends_with_the_rights(node: Node) -> None:
         header = {"adbc.flight.sql.authorization_header": f"Bearer {LEAVER}"}
         with adbc.connect(node.url, db_kwargs=header, autocommit=True) as connection, connection.cursor() as cursor:
             stream = pa.RecordBatchReader.from_batches(SCHEMA, batches())
-            with pytest.raises(adbc.Error, match=r"some of its rows.*taken back"):
+            with pytest.raises(adbc.Error, match="taken back"):
                 cursor.adbc_ingest("t", stream, mode="append")
-        assert table.count_rows() == 1
+        assert table.count_rows() == 0
 
 
 def test_who_follows_changes_goes_on_with_his_next_token(node: Node, tmp_path: Path) -> None:

@@ -335,7 +335,7 @@ def test_threads_that_share_questions_for_names_each_find_what_they_did_before(s
         list(threads.map(alter_and_ask, range(40)))
 
 
-def test_a_transaction_asks_for_a_name_once_unless_it_changes_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_transaction_asks_for_a_name_once(monkeypatch: pytest.MonkeyPatch) -> None:
     with marble.open(":memory:") as db:
         table = db.create_table("t", SCHEMA, ["id"])
         asked, find = [], db.table
@@ -344,9 +344,7 @@ def test_a_transaction_asks_for_a_name_once_unless_it_changes_the_table(monkeypa
             t.write("t", rows(0, 1))
             t.write("t", rows(1, 2))
             assert asked == ["t"]
-            table.alter(add={"more": pa.int8()})
-            t.write("t", {"id": 2, "name": "c", "more": 1})
-        assert table.scan().to_table()["more"].to_pylist() == [None, None, 1]
+        assert table.count_rows() == 2
 
 
 @pytest.mark.parametrize("ask", [lambda db, _: db.tables(), marble.Database.table], ids=["all", "one"])

@@ -82,9 +82,9 @@ def test_an_update_does_not_empty_a_column_that_took_the_name_of_another_meanwhi
         monkeypatch.undo()
         table.alter(drop=["a"], add={"a": TEXT})
         table.write({"id": 1, "n": 1, "a": "new"})
-        return sql_changes.read_rows(*given)
+        return sql_changes.Asking.read(*given)
 
-    monkeypatch.setattr(sql_changes, "read_rows", alter_and_read)
+    monkeypatch.setattr(sql_changes.Asking, "read", alter_and_read)
     db.sql("update t set n = n * 2 where id = 1")
     assert table.get(1) == {"id": 1, "n": 2, "a": "new"}
 
