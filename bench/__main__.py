@@ -23,6 +23,8 @@ GROUPS = {
     "serializable": transactions.beside_postgres,
     "load": batches.loads,
     "megabytes": batches.megabytes,
+    "busy-partitions": batches.busy_partitions,
+    "long-load": batches.long_load,
 }
 
 

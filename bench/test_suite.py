@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-GROUPS = "embedded client worker outside features partitions transactions serializable load megabytes"
+GROUPS = "embedded client worker outside features partitions transactions serializable load megabytes busy-partitions long-load"
 
 
 @pytest.mark.timeout(300)

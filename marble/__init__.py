@@ -51,6 +51,7 @@ if _TYPE_CHECKING:
     from marble import aio as aio
     from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig, TlsConfig, TokensConfig
     from marble.database import Changes, Database, Lease, Scan, Table, Transaction
+    from marble.model.keeping import largest, smallest
     from marble.model.partitioning import ranges
     from marble.node.connecting import connect
     from marble.node.local import open  # noqa: A004
@@ -63,6 +64,7 @@ else:
     _HOMES = {
         "marble.config": ("RaftClusterConfig", "SecurityConfig", "SqlConfig", "TlsConfig", "TokensConfig"),
         "marble.database": ("Changes", "Database", "Lease", "Scan", "Table", "Transaction"),
+        "marble.model.keeping": ("largest", "smallest"),
         "marble.model.partitioning": ("ranges",),
         "marble.node.connecting": ("connect",),
         "marble.node.local": ("open",),
@@ -127,7 +129,9 @@ __all__ = [
     "create_arrow_flight_transport",
     "create_raft_server",
     "initialize_logging",
+    "largest",
     "open",
     "ranges",
     "serve",
+    "smallest",
 ]

@@ -8,12 +8,14 @@ import time
 from collections.abc import Iterable
 from concurrent.futures import Future
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
+import marble
 from suite.harness import Bench
 
 ROWS = 3_000_000
@@ -96,3 +98,45 @@ def megabytes(bench: Bench) -> None:
     percentiles = statistics.quantiles(delays, n=100, method="inclusive")
     for percent in (50, 99):
         bench.add(f"write, 1 MiB, 100 a second, p{percent}", "client", FLOOR, [(percentiles[percent - 1], floor_s())])
+
+
+def long_load(bench: Bench) -> None:
+    """One embedded writer with little memory, for so long that compaction sets its pace. It needs 25 GB of disk."""
+    db = bench.stack.enter_context(marble.open(bench.directory / "db", memory_bytes_max=512 << 20))
+    table, [batch], random = db.create_table("t", SCHEMA, ["id"]), random_batches(1, 100_000), np.random.default_rng(1)
+    times = []
+    for _ in range(max(10, round(1000 * bench.scale))):
+        rows, begun = (
+            batch.set_column(0, "id", pa.array(random.integers(1 << 62, size=len(batch)))),
+            time.perf_counter(),
+        )
+        table.write(rows)
+        times.append(time.perf_counter() - begun)
+    tenths = [*map(np.mean, np.array_split(times, 10))]
+    name = f"load of {len(times) / 10:g} million rows"
+    bench.add(f"{name}, a batch of the last tenth", "embedded", "the second tenth", [(tenths[-1], tenths[1])])
+    bench.add(f"{name}, the slowest batch", "embedded", "the mean", [(max(times), statistics.mean(times))])
+
+
+def busy_partitions(bench: Bench) -> None:
+    """Batches that have rows for all partitions, and then single writes."""
+    db, batches = bench.connect(bench.cluster()), random_batches(5, BATCH_ROWS)
+    plain = db.create_table("plain", SCHEMA, ["id"])
+
+    def slowest_single_s(table: marble.Table) -> float:
+        table.write(pa.Table.from_batches(batches))
+        times = []
+        for row in range(20):
+            begun = time.perf_counter()
+            table.write(batches[0].slice(row, 1))
+            times.append(time.perf_counter() - begun)
+        return max(times)
+
+    for count in (max(2, round(each * bench.scale)) for each in (256, 1024)):
+        table = db.create_table("spread", SCHEMA, ["id"], partitions=count)
+        name, timers = (
+            f"write, 1 row, slowest after a load, {count} partitions",
+            (partial(slowest_single_s, each) for each in (table, plain)),
+        )
+        bench.compare_rounds(name, "client", next(timers), "no partitions", next(timers))
+        db.drop_table("spread")

@@ -106,7 +106,7 @@ class Postgres(SqlPeer):
         self.directory = bench.stack.enter_context(tempfile.TemporaryDirectory(dir=bench.directory.parent))
         if self._user:
             shutil.chown(self.directory, self._user)
-        self._call("initdb", "-D", "1", "-U", "bench", "--no-sync", "--locale", "C", "-E", "UTF8")
+        self._call("initdb", "-D", "1", "-U", "bench", "-A", "trust", "--no-sync", "--locale", "C", "-E", "UTF8")
         self._start(1)
         for number in (2, 3):
             self._call("pg_basebackup", "-D", str(number), "-R", "-N", "-c", "fast", "-d", self.address)

@@ -475,13 +475,18 @@ class Reader:
         UsageError
             A memtable of another table.
         """
-    def matching(
+    def scan_ranges(
         self,
-        may_match: Callable[[pa.RecordBatch], pa.BooleanArray],
-        lower: bytes | None = None,
-        upper: bytes | None = None,
-    ) -> Reader:
-        """Return one for many scans within these bounds, which go as if each was given `may_match`."""
+        ranges: list[tuple[bytes, bytes | None]],
+        batch_rows_max: int = 65536,
+        columns: Sequence[str] | None = None,
+        *,
+        reverse: bool = False,
+        limit_each: int | None = None,
+        may_match: Callable[[pa.RecordBatch], pa.BooleanArray] | None = None,
+        batch_bytes_max: int | None = None,
+    ) -> RangesScan:
+        """As `scan`, of `ranges` that are disjoint and ascend, with at most `limit_each` rows of each."""
     @property
     def memtables(self) -> tuple[Snapshot, ...]:
         """As given."""
@@ -660,6 +665,13 @@ class Scan:
     def close(self) -> None:
         """Let go of memtables and files now; the iterator has ended then."""
     def __iter__(self) -> Scan: ...
+    def __next__(self) -> pa.RecordBatch: ...
+
+@final
+class RangesScan:
+    """The batches of `Reader.scan_ranges`."""
+
+    def __iter__(self) -> Self: ...
     def __next__(self) -> pa.RecordBatch: ...
 
 @final

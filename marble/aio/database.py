@@ -8,7 +8,7 @@ import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
 from types import TracebackType
-from typing import Any
+from typing import Any, Literal
 
 import pyarrow as pa
 
@@ -23,6 +23,7 @@ from marble.database.attempts import Conflicts, raising_conflicts, validation_af
 from marble.database.blocks import refuse_in_block, workspace_of
 from marble.database.workspace import Workspace
 from marble.errors import ConditionError
+from marble.model.keeping import Keep
 from marble.model.partitioning import Ranges
 
 
@@ -49,6 +50,7 @@ class Database:
         *,
         exist_ok: bool = False,
         merge: Mapping[str, str] | None = None,
+        keep: Literal["first"] | Keep | None = None,
         ttl: float | timedelta | None = None,
         ttl_column: str | None = None,
         ttl_stamped: bool = False,
@@ -71,6 +73,7 @@ class Database:
                 key,
                 exist_ok=exist_ok,
                 merge=merge,
+                keep=keep,
                 ttl=ttl,
                 ttl_column=ttl_column,
                 ttl_stamped=ttl_stamped,

@@ -27,7 +27,6 @@ from marble.database.entries import fits, size_of
 from marble.database.window import told
 from marble.errors import ConditionError, MarbleError, UsageError
 from marble.model.batches import Batches
-from marble.model.metadata import annotate
 from marble.model.requests import ScanRequest
 from marble.model.schema import TableInfo
 from marble.router.indexes import GroupIndexes
@@ -81,6 +80,10 @@ class Table:
         """One partition as a table of its own; see `marble.database.Table.partition`."""
         plain = await self._calls.run(self._plain.partition, number)
         return Table(plain, self._calls)
+
+    def partitions_of(self, rows: object) -> pa.Int32Array:
+        """The number of the partition of each of `rows`; see `marble.database.Table.partitions_of`."""
+        return self._plain.partitions_of(rows)
 
     def partition_of(self, values: object) -> int:
         """The number of the partition that has the rows with these values; see `marble.database.Table.partition_of`."""
@@ -163,6 +166,13 @@ class Table:
             given_up.set()
             raise
 
+    async def delete_ranges(self, prefixes: object, *, between: object = None) -> int:
+        """Delete the rows under each of many prefixes; see `marble.database.Table.delete_ranges`."""
+        if (bound := self._in_block()) is not None:
+            return bound.delete_ranges(prefixes, between=between)
+        changes = self._plain._deletions(prefixes, between)
+        return await self._calls.send(lambda: self._router.change(changes), 0) if changes else 0
+
     async def delete_range(self, *, prefix: object = None, between: object = None) -> int:
         """Delete all rows whose keys lie in a range; see `marble.database.Table.delete_range`."""
         if (bound := self._in_block()) is not None:
@@ -231,6 +241,7 @@ class Table:
     async def get_many(
         self,
         keys: object,
+        columns: Sequence[str] | None = None,
         *,
         consistency: Consistency = "linearizable",
         at_index: int | None = None,
@@ -241,9 +252,14 @@ class Table:
         if self._is_known(consistency) and bound is None and at_index is None and _are_few(keys):
             keys = wanted = self._plain._many_keys(keys)
             if found := await self._answer(self._plain._route.ask_rows(wanted, consistency)):
-                return annotate(found[0], self.info.options.metadata)
+                return self._plain._selected(found[0], columns)
         again = functools.partial(
-            (bound or self._plain).get_many, keys, consistency=consistency, at_index=at_index, validate=validate
+            (bound or self._plain).get_many,
+            keys,
+            columns,
+            consistency=consistency,
+            at_index=at_index,
+            validate=validate,
         )
         return await self._calls.look_up(again, begun + self._calls.patience.timeout_s)
 
@@ -254,6 +270,28 @@ class Table:
 
     async def _answer(self, asked: Future[Any] | None) -> tuple[pa.RecordBatch, int] | Literal[False]:
         return False if asked is None else await self._calls.here.rows(asked)
+
+    async def scan_many(
+        self,
+        prefixes: object,
+        columns: Sequence[str] | None = None,
+        *,
+        between: object = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        consistency: Consistency = "linearizable",
+        validate: bool = True,
+    ) -> pa.Table:
+        """The rows under each of many key prefixes; see `marble.database.Table.scan_many`."""
+        scan = functools.partial(
+            (self._in_block() or self._plain).scan_many,
+            between=between,
+            reverse=reverse,
+            limit=limit,
+            consistency=consistency,
+            validate=validate,
+        )
+        return await self._calls.run_long(lambda: True, self._calls.queued(scan, awaited(prefixes), columns))
 
     async def count_rows(self, *, consistency: Consistency = "linearizable", validate: bool = True) -> int:
         """How many rows the table has."""

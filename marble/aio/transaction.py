@@ -63,9 +63,28 @@ class Transaction(AsyncOnly):
         """The row with this key, or None, as `Table.get` gives it inside the block."""
         return await self._table(table).get(key, validate=validate)
 
-    async def get_many(self, table: Table | str, keys: object, *, validate: bool = True) -> pa.RecordBatch:
+    async def get_many(
+        self, table: Table | str, keys: object, columns: Sequence[str] | None = None, *, validate: bool = True
+    ) -> pa.RecordBatch:
         """The rows with these keys, as `Table.get_many` gives them inside the block."""
-        return await self._table(table).get_many(keys, validate=validate)
+        return await self._table(table).get_many(keys, columns, validate=validate)
+
+    async def scan_many(
+        self,
+        table: Table | str,
+        prefixes: object,
+        columns: Sequence[str] | None = None,
+        *,
+        between: object = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        validate: bool = True,
+    ) -> pa.Table:
+        """The rows under each of many key prefixes, as `Table.scan_many` gives them inside the block."""
+        found = self._table(table)
+        return await found.scan_many(
+            prefixes, columns, between=between, reverse=reverse, limit=limit, validate=validate
+        )
 
     def scan(
         self,
@@ -128,6 +147,10 @@ class Transaction(AsyncOnly):
     def delete_range(self, table: Table | str, *, prefix: object = None, between: object = None) -> None:
         """Delete a range of keys, as `Table.delete_range` does."""
         self._collected.delete_range(_plain(table), prefix=prefix, between=between)
+
+    def delete_ranges(self, table: Table | str, prefixes: object, *, between: object = None) -> None:
+        """Delete the rows under each of many prefixes, as `Table.delete_ranges` does."""
+        self._collected.delete_ranges(_plain(table), prefixes, between=between)
 
     async def result(self) -> int | None:
         """Wait for the commit of a block with ``wait=False``; see `marble.database.Transaction.result`."""

@@ -65,7 +65,7 @@ from marble.transport.wire.tables import (
     decode_state,
     decode_tables,
 )
-from marble.transport.wire.tickets import BOUND_BYTES_MAX, RANGES_MAX, encode_ticket
+from marble.transport.wire.tickets import encode_ticket
 
 SCAN_TIMEOUT_S: Final = 3600.0
 """How long a scan may take in all."""
@@ -362,9 +362,7 @@ def _is_alike(one: TableInfo, other: TableInfo) -> bool:
 
 
 def _with_ranges(asked: ScanRequest, listed: Listed | None) -> ScanRequest:
-    """`asked`, with the ranges of `listed` if a ticket holds them."""
-    if listed is None or len(listed.values) > RANGES_MAX or asked.entries is not None:
+    """`asked`, with the ranges of `listed`."""
+    if listed is None or asked.entries is not None:
         return asked
-    ranges = tuple((each.lower, each.upper) for each in listed.ranges())
-    nbytes = sum(len(lower) + len(upper or b"") for lower, upper in ranges)
-    return dataclasses.replace(asked, ranges=ranges) if nbytes <= BOUND_BYTES_MAX else asked
+    return dataclasses.replace(asked, ranges=tuple(listed.ranges()))

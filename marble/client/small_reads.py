@@ -230,6 +230,8 @@ class SmallReads:
         # Between two keys no node looks into an index.
         entries = None if lower and upper else request.entries
         ends = [lower, upper, *(end or b"" for pair in (entries.ranges if entries else ()) for end in pair)]
+        if request.ranges:
+            return None
         if request.at_index is not None or request.moment is not None or sum(map(len, ends)) > BOUNDS_BYTES_MAX:
             return None
         limit = _NO_LIMIT if request.limit is None else min(request.limit, _NO_LIMIT)

@@ -27,8 +27,9 @@ from marble.database.values import as_column, is_text, pieces, storable, with_le
 from marble.database.workspace import TRANSACTION_BYTES_MAX, too_many_changes
 from marble.errors import UsageError
 from marble.model.schema import check_table
+from marble.model.table_options import KEEP_OPERATORS
 
-REPEATABLE: Final = ("min", "max", "last")
+REPEATABLE: Final = ("min", "max", "last", "bit_or", *KEEP_OPERATORS)
 """Merge operators that give the same when rows come again."""
 
 KEPT_BYTES_MAX: Final = 256 << 20

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, cast
 from uuid import UUID
@@ -88,15 +89,11 @@ def _are_columns(table: TableInfo, data: Mapping[str, object]) -> bool:
 
 def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
     """Dicts or named tuples as a batch of `table`. A column that a row lacks gets its default or null, whatever other rows have."""
-    rows = [row if type(row) is dict else by_name(row) for row in rows]
-    names: dict[str, None] = {}
-    for row in rows:
-        if type(row) is not dict and not isinstance(row, Mapping):
-            raise UsageError(f"table {table.name!r}: a list of rows has a dict for each, not {row!r:.200}")
-        if not row:
-            raise UsageError(f"table {table.name!r}: a row without any column: give at least {list(table.key)}")
-        if row.keys() != names.keys():
-            names |= dict.fromkeys(row)
+    if not {*map(type, rows)} <= {dict}:
+        rows = [_as_dict(table, row) for row in rows]
+    if not all(rows):
+        raise UsageError(f"table {table.name!r}: a row without any column: give at least {list(table.key)}")
+    names = dict.fromkeys(itertools.chain.from_iterable(rows))
     for name in names:
         if name not in table.schema.names:
             raise UsageError(f"table {table.name!r} has no column {name!r}{column_hint(str(name), table)}")
@@ -106,7 +103,7 @@ def python_rows(table: TableInfo, rows: Sequence[Any]) -> pa.RecordBatch:
     ]
     columns = []
     for field in fields:
-        column = _column_of(table, field, [row.get(field.name) for row in rows])
+        column = _column_of(table, field, [*map(dict.get, rows, itertools.repeat(field.name), strict=False)])
         if column.null_count and field.name in table.options.filled:
             column = with_default(column, field.name, rows, pa.record_batch({field.name: placeholders(field.type, 1)}))
         columns.append(
@@ -121,6 +118,12 @@ def with_default(column: pa.Array, name: str, rows: Sequence[Any], defaults: pa.
         return column
     places = [at if name in row else len(rows) for at, row in enumerate(rows)]
     return take_rows(pa.concat_arrays([column, defaults.column(name)]), places)
+
+
+def _as_dict(table: TableInfo, row: object) -> dict[str, object]:
+    if not isinstance(named := by_name(row), Mapping):
+        raise UsageError(f"table {table.name!r}: a list of rows has a dict for each, not {row!r:.200}")
+    return dict(named)
 
 
 def _column_of(table: TableInfo, field: pa.Field, values: Sequence[Any]) -> pa.Array:

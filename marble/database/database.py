@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, Final, cast
+from typing import Any, Final, Literal, cast
 
 import pyarrow as pa
 
@@ -35,6 +35,7 @@ from marble.database.workspace import Workspace
 from marble.errors import OutcomeUnknownError, Reason, UnavailableError, UsageError
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
+from marble.model.keeping import Keep
 from marble.model.metadata import metadata_of
 from marble.model.partitioning import Division, Ranges, is_divided_so
 from marble.model.schema import TableInfo, check_index, check_table, check_table_name, nearest
@@ -84,6 +85,7 @@ class Database:
         *,
         exist_ok: bool = False,
         merge: Mapping[str, str] | None = None,
+        keep: Literal["first"] | Keep | None = None,
         ttl: float | timedelta | None = None,
         ttl_column: str | None = None,
         ttl_stamped: bool = False,
@@ -111,8 +113,11 @@ class Database:
             returned `Table` then mean the columns of `schema`, whatever they are called now.
         merge
             For state that only accumulates: an operator for each column that has one, out of ``"sum"``, ``"min"``, ``"max"``,
-            ``"count"``, ``"append"`` and ``"last"``. A write then merges its rows into those with the same keys, instead of
-            replacing them; columns without operator are replaced. See `marble.lsm.merge`.
+            ``"count"``, ``"append"``, ``"last"`` and ``"bit_or"``. A write then merges its rows into those with the same keys,
+            instead of replacing them; columns without operator are replaced. See `marble.lsm.merge`.
+        keep
+            Which of the rows written with one key stays: the ``"first"``, or the one with the ``marble.largest(column)`` or
+            ``marble.smallest(column)``. None: the last. Not together with `merge`.
         ttl
             How long a row lives, in seconds or as a timedelta, after the time in its `ttl_column`. Reads and writes
             judge that by the clocks of a majority of the nodes.
@@ -157,7 +162,7 @@ class Database:
             stored,
             key,
             replace(
-                _options(name, stored, merge, ttl, ttl_column, ttl_stamped, compression),
+                _options(name, stored, _operators(name, key, merge, keep), ttl, ttl_column, ttl_stamped, compression),
                 keep_before=bool(keep_before),
                 metadata=metadata_of(schema),
             ),
@@ -692,6 +697,23 @@ def _check_stamp(name: str, schema: pa.Schema, options: TableOptions) -> None:
             f"table {name!r}: a date is stamped with its midnight, so that rows with a ttl below a day would be gone at once: make "
             f"{options.ttl_column!r} a timestamp"
         )
+
+
+def _operators(
+    name: str, key: Sequence[str], merge: Mapping[str, str] | None, keep: object
+) -> Mapping[str, str] | None:
+    """`keep` is stored as a merge operator."""
+    if keep is None:
+        return merge
+    if merge:
+        raise UsageError(f"table {name!r}: keep chooses whole rows, and merge combines columns: give only one of them")
+    if isinstance(keep, Keep):
+        return {keep.column: keep.operator}
+    if keep != "first":
+        raise UsageError(
+            f"table {name!r}: keep is 'first', marble.largest(column) or marble.smallest(column), not {keep!r}"
+        )
+    return {key[0]: "keep_first"}
 
 
 def _options(

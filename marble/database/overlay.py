@@ -18,7 +18,7 @@ from marble._core.lsm import Memtable
 from marble._core.rows import KeyCodec, batch_of_columns
 from marble.database.read_set import KeysRead
 from marble.lsm import payload
-from marble.lsm.keyrange import KeyRange
+from marble.lsm.keyrange import KeyRange, disjoint, has_key
 from marble.lsm.tree import Tree
 from marble.lsm.view import TableView
 from marble.lsm.working_state import WorkingState
@@ -69,8 +69,8 @@ class Overlay:
         self._in_partition = in_partition
         self._keys = Memtable(table.key_schema, table.key)
         """Those that have been written or deleted one by one."""
-        self._deleted: list[TableChange] = []
-        """The range deletes."""
+        self._deleted: dict[int | None, list[KeyRange]] = {}
+        """The range deletes, by the partition that they are limited to."""
         self._bases: dict[bytes, tuple[KeysRead, int]] = {}
         """By key, the reads of rows that were merged into or added to. They are validated only if the result is read."""
 
@@ -96,8 +96,8 @@ class Overlay:
     def covers(self, keys: pa.RecordBatch) -> pa.BooleanArray:
         """For which of `keys` it has the answer: a row, or that there is none."""
         covered = self._keys.snapshot().get_many(keys)[1]
-        for deletion in self._deleted:
-            covered = pc.or_(covered, self._within(keys, deletion))
+        for partition, ranges in self._deleted.items():
+            covered = pc.or_(covered, self._within(keys, ranges, partition))
         return covered
 
     def bases_of(self, keys: pa.RecordBatch) -> list[KeysRead]:
@@ -105,8 +105,9 @@ class Overlay:
         return self._bases_of(self._codec.encode(keys).to_pylist()) if self._bases else []
 
     def bases_in(self, ranges: Sequence[KeyRange]) -> list[KeysRead]:
-        """The same for all keys in `ranges`."""
-        return self._bases_of(key for key in [*self._bases] if any(key in each for each in ranges))
+        """The same for all keys in `ranges`, which are disjoint and ascend."""
+        ranges = [each for each in ranges if not each.is_empty]
+        return self._bases_of(key for key in [*self._bases] if has_key(ranges, key))
 
     def _bases_of(self, keys: Iterable[bytes]) -> list[KeysRead]:
         reads, rows = {}, defaultdict(list)
@@ -132,11 +133,12 @@ class Overlay:
 
     def _execute(self, change: TableChange) -> None:
         if change.batch is None:
-            for keys in self.view.scan(self.table.key, keys=KeyRange(change.lower or b"", change.upper)):
+            deleted = KeyRange(change.lower or b"", change.upper)
+            for keys in self.view.scan(self.table.key, keys=deleted):
                 keys = keys_of(self.table, keys)
-                if (doomed := filter_rows(keys, self._within(keys, change))).num_rows:
+                if (doomed := filter_rows(keys, self._within(keys, [deleted], change.partition))).num_rows:
                     self._execute(TableChange(EntryKind.DELETE, self.table, doomed))
-            self._deleted.append(change)
+            self._deleted.setdefault(change.partition, []).append(deleted)
             return
         keys = self._keys_in(change)
         if change.kind is EntryKind.ADD and not self.view.has(keys).true_count:
@@ -148,11 +150,11 @@ class Overlay:
         assert change.batch is not None
         return batch_of_columns([change.batch.column(name) for name in change.table.key], self.table.key_schema)
 
-    def _within(self, keys: pa.RecordBatch, deletion: TableChange) -> pa.BooleanArray:
-        lower, upper = deletion.lower or b"", deletion.upper
-        starts = [b"", lower] if upper is None else [b"", lower, max(lower, upper)]
-        order, (below, inside, *_) = self._codec.encode(keys).divide_at(starts)
-        within = np.zeros(keys.num_rows, bool)
-        within[order.to_numpy()[below:inside]] = True
+    def _within(self, keys: pa.RecordBatch, ranges: Sequence[KeyRange], partition: int | None) -> pa.BooleanArray:
+        # Between these starts, gaps and ranges alternate.
+        starts = [b"", *(end for each in disjoint(ranges) for end in each if end is not None)]
+        order, ends = self._codec.encode(keys).divide_at(starts)
+        within = np.empty(keys.num_rows, bool)
+        within[order.to_numpy()] = np.repeat(np.arange(len(ends)) % 2 == 1, np.diff(ends, prepend=0))
         found = pa.array(within)
-        return found if deletion.partition is None else pc.and_(found, self._in_partition(keys, deletion.partition))
+        return found if partition is None else pc.and_(found, self._in_partition(keys, partition))

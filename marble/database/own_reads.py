@@ -19,7 +19,7 @@ from marble._core.router import Pending
 from marble._core.rows import KeyCodec, copied
 from marble.database.overlay import Overlay, keys_of, needs_stored_rows
 from marble.database.read_set import KeysRead, RangesRead, ReadSet
-from marble.lsm.keyrange import KeyRange
+from marble.lsm.keyrange import KeyRange, clipped
 from marble.lsm.pushdown import push_down
 from marble.model.batches import Batches, first_rows
 from marble.model.refusals import table_dropped
@@ -180,7 +180,13 @@ class OwnReads:
         self, overlay: Overlay, request: ScanRequest, partition: int | None, schema: pa.Schema
     ) -> Iterator[pa.RecordBatch]:
         table, keys = overlay.table, KeyRange(request.lower or b"", request.upper)
-        found = overlay.view.scan(schema.names, request.filter, keys=keys, reverse=request.reverse)
+        found = overlay.view.scan(
+            schema.names,
+            request.filter,
+            keys=keys,
+            reverse=request.reverse,
+            ranges=[*map(KeyRange._make, request.ranges)],
+        )
         batches = (pa.RecordBatch.from_arrays(batch.columns, schema=schema) for batch in found)
         if partition is None:
             return batches
@@ -281,9 +287,20 @@ def _with_keys(table: TableInfo, request: ScanRequest, layers: Sequence[_Layer])
     if not layers:
         dictionaries = tuple(name for name in request.dictionaries if name not in table.key)
         return replace(request, columns=columns, dictionaries=dictionaries)
-    counts = [request.limit, *(layer.overlay.hidden_rows_max for layer in layers)]
-    limit = None if None in counts else sum(filter(None, counts))
-    return replace(request, columns=columns, dictionaries=(), limit=limit, ordered=True, ordered_if_few=False)
+    hidden = [layer.overlay.hidden_rows_max for layer in layers]
+    limit, limit_each = (
+        None if each is None or None in hidden else each + sum(filter(None, hidden))
+        for each in (request.limit, request.limit_each)
+    )
+    return replace(
+        request,
+        columns=columns,
+        dictionaries=(),
+        limit=limit,
+        limit_each=limit_each,
+        ordered=True,
+        ordered_if_few=False,
+    )
 
 
 def _uncovered(
@@ -299,7 +316,7 @@ def _ranges(table: TableInfo, request: ScanRequest) -> list[KeyRange]:
     """Where a new row could change the result."""
     keys = KeyRange(request.lower or b"", request.upper)
     if request.filter is None:
-        return [keys]
+        return [*clipped([*map(KeyRange._make, request.ranges)], keys)] if request.ranges else [keys]
     pushed = push_down(table, request.filter)
     listed = pushed.listed
     ranges = listed.ranges() if listed is not None and len(listed.values) <= LISTED_RANGES_MAX else ()

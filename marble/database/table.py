@@ -19,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, cast, overload
 from uuid import UUID
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -32,6 +33,7 @@ from marble.database.arguments import (
     key_batch,
     key_values,
     keys_for,
+    one_batch,
     own_rows,
     row_batch,
     rows_for,
@@ -44,12 +46,15 @@ from marble.database.entries import fits, gathered, parts
 from marble.database.exit_writes import note_pending
 from marble.database.history import Replay, at_entry
 from marble.database.partition_changes import PartitionChanges, begin_each, is_of_another, positions
+from marble.database.prefixes import REQUEST, answers, prefix_ranges
 from marble.database.range_changes import begin_ranges
 from marble.database.ranges import key_range, within
 from marble.database.read_arguments import Consistency, check_consistency, check_count, check_scan
 from marble.database.window import WriteWindow, at_batch, noted, nothing_done
 from marble.database.workspace import Workspace
 from marble.errors import InvariantError, MarbleError, UsageError
+from marble.lsm.keyrange import NOTHING, disjoint
+from marble.lsm.view import in_one_batch
 from marble.model.batches import Batches, Unbroken, read_whole
 from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
@@ -206,6 +211,20 @@ class Table:
                 "with snapshot=True, which gives the present rows first"
             )
         return check_count(log_index(index), what)
+
+    def partitions_of(self, rows: object) -> pa.Int32Array:
+        """The number of the partition of each of `rows`, which are Arrow data with the columns that the table is partitioned by."""
+        if self.info.partitioning is None:
+            raise UsageError(f"table {self.name!r} has no partitions")
+        by, batch = self.info.partitioning.by, one_batch(rows)
+        if missing := [name for name in by if name not in batch.schema.names]:
+            raise UsageError(f"table {self.name!r} is partitioned by {[*by]}, and the rows lack {missing}")
+        keys = key_batch(TableInfo(self.info.id, self.name, self.info.schema, by), batch.select(by))
+        order, places = self._router.partitions(self.info).divide(keys)
+        numbers = np.empty(len(keys), np.int32)
+        for number, (start, end) in places.items():
+            numbers[order[start:end].to_numpy()] = number
+        return pa.array(numbers)
 
     def partition_of(self, values: object) -> int:
         """The number of the partition that has the rows with these values in the columns by which the table is divided.
@@ -566,6 +585,22 @@ class Table:
             return 0
         return self._router.run(self._router.change([deletion]))
 
+    def delete_ranges(self, prefixes: object, *, between: object = None) -> int:
+        """Delete the rows under each of many prefixes, in one transaction. The arguments are those of `scan_many`.
+
+        Returns the log index; 0 without prefixes or in a block.
+        """
+        changes = self._deletions(prefixes, between)
+        if (work := self._workspace()) is not None:
+            work.add(changes)
+            return 0
+        return self._router.run(self._router.change(changes)) if changes else 0
+
+    def _deletions(self, prefixes: object, between: object) -> list[TableChange]:
+        table, number = self.whole, None if self._all is None else self._number
+        ranges = disjoint(prefix_ranges(table, prefixes, between))
+        return [TableChange(EntryKind.DELETE_RANGE, table, None, *each, number) for each in ranges]
+
     def _deletion(self, prefix: object, between: object) -> TableChange:
         change = delete_range(self.whole, prefix, between)
         lower, upper = self._own_keys(change.lower, change.upper)
@@ -673,6 +708,7 @@ class Table:
     def get_many(
         self,
         keys: object,
+        columns: Sequence[str] | None = None,
         *,
         consistency: Consistency = "linearizable",
         at_index: int | None = None,
@@ -687,7 +723,7 @@ class Table:
             ``__arrow_c_array__``) with exactly the key columns.
         consistency
             See `Consistency`.
-        at_index, validate
+        columns, at_index, validate
             As for `scan`.
 
         Returns
@@ -703,6 +739,12 @@ class Table:
             rows = pa.RecordBatch.from_pylist([], self.info.lookup_schema)
         else:
             rows, _ = self._reader(validate, at_index).get_many(wanted, consistency, at_index)
+        return self._selected(rows, columns)
+
+    def _selected(self, rows: pa.RecordBatch, columns: Sequence[str] | None) -> pa.RecordBatch:
+        if columns is not None:
+            check_scan(replace(self.info, schema=rows.schema), columns, None)
+            rows = rows.select(columns)
         return annotate(rows, self.info.options.metadata)
 
     def scan(
@@ -874,6 +916,54 @@ class Table:
         return Changes(
             cast(GroupRoute, self._route), info, request, None if self._all is None else partial(position, self._all)
         )
+
+    def scan_many(
+        self,
+        prefixes: object,
+        columns: Sequence[str] | None = None,
+        *,
+        between: object = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        consistency: Consistency = "linearizable",
+        validate: bool = True,
+    ) -> pa.Table:
+        """The rows under each of many key prefixes, all of one snapshot.
+
+        ::
+
+            # An as-of join: the latest rate of each order's currency, at or before its time.
+            rates.scan_many(orders["currency"], between=(None, orders["time"]), reverse=True, limit=1)
+
+        Parameters
+        ----------
+        prefixes
+            Arrow data with the first key columns, an array of the first one, or a list of values or tuples. They may repeat.
+        between
+            Inclusive bounds of the next key column. Each is None, one value, or an array with a value for each prefix.
+        limit
+            At most so many rows for each prefix.
+        columns, reverse, consistency, validate
+            As for `scan`.
+
+        Returns
+        -------
+        pyarrow.Table
+            The rows of one prefix after the other. The first column, ``_marble_request``, is the position of the prefix.
+        """
+        info, limit = self.info, check_count(limit, "limit")
+        check_scan(info, columns, None)
+        ranges = prefix_ranges(info, prefixes, between)
+        pieces = disjoint(ranges) or [NOTHING]
+        read = None if columns is None else [*dict.fromkeys([*columns, *info.key])]
+        scan = self.scan(read, reverse=reverse, consistency=consistency, validate=validate)
+        lower, upper = self._own_keys(pieces[0].lower, pieces[-1].upper)
+        scan._request = replace(scan._request, lower=lower, upper=upper, ranges=tuple(pieces), limit_each=limit)
+        rows = scan.to_table()
+        with in_one_batch(info):
+            rows = pa.concat_batches(rows.to_batches()) if rows else pa.RecordBatch.from_pylist([], rows.schema)
+            found = pa.table(answers(info, rows, ranges, reverse, limit))
+        return found if columns is None else found.select([REQUEST, *columns])
 
     def dataset(
         self,

@@ -92,9 +92,26 @@ class Transaction:
         """The row with this key, or None, as `Table.get` gives it inside the block."""
         return self._table(table)._within(self._open).get(key, validate=validate)
 
-    def get_many(self, table: Table | str, keys: object, *, validate: bool = True) -> pa.RecordBatch:
+    def get_many(
+        self, table: Table | str, keys: object, columns: Sequence[str] | None = None, *, validate: bool = True
+    ) -> pa.RecordBatch:
         """The rows with these keys, as `Table.get_many` gives them inside the block."""
-        return self._table(table)._within(self._open).get_many(keys, validate=validate)
+        return self._table(table)._within(self._open).get_many(keys, columns, validate=validate)
+
+    def scan_many(
+        self,
+        table: Table | str,
+        prefixes: object,
+        columns: Sequence[str] | None = None,
+        *,
+        between: object = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        validate: bool = True,
+    ) -> pa.Table:
+        """The rows under each of many key prefixes, as `Table.scan_many` gives them inside the block."""
+        found = self._table(table)._within(self._open)
+        return found.scan_many(prefixes, columns, between=between, reverse=reverse, limit=limit, validate=validate)
 
     def scan(
         self,
@@ -225,6 +242,10 @@ class Transaction:
     def delete_range(self, table: Table | str, *, prefix: object = None, between: object = None) -> None:
         """Delete a range of keys, as `Table.delete_range` does."""
         self._table(table)._within(self._open).delete_range(prefix=prefix, between=between)
+
+    def delete_ranges(self, table: Table | str, prefixes: object, *, between: object = None) -> None:
+        """Delete the rows under each of many prefixes, as `Table.delete_ranges` does."""
+        self._table(table)._within(self._open).delete_ranges(prefixes, between=between)
 
     def result(self) -> int | None:
         """Wait for the commit of a block with ``wait=False``. Returns `index`, or raises what leaving the block would have."""

@@ -124,9 +124,15 @@ def plan_compaction(
 
 
 def backlog_bytes(levels: Levels, policy: CompactionPolicy) -> int:
-    """What of level 0 should have been merged long ago: 0 as long as compaction keeps up."""
-    late = len(levels[0]) - policy.level0_files_max
-    return sum(file.nbytes for file in levels[0]) if late > 0 else 0
+    """What is due to be merged: the files of level 0 beyond those that it may keep, and what each deeper level has too much."""
+    late = levels[0][: max(0, len(levels[0]) + 1 - policy.level0_files)]
+    due = late if late and any(_level0(levels, policy)) else ()
+    excess = (_bytes(levels[level]) - policy.bytes_max(level) for level in range(1, len(levels.levels)))
+    return _bytes(due) + sum(max(0, each) for each in excess)
+
+
+def _bytes(files: Sequence[TableFile]) -> int:
+    return sum(file.nbytes for file in files)
 
 
 def merged(plan: Plan, info: TableInfo, expired_until: int | None, merge_rows: int) -> Iterator[Versions]:
@@ -174,17 +180,16 @@ def _plans(levels: Levels, policy: CompactionPolicy, expired_until: int | None, 
     empty = _empty(levels, expired_until)
     if empty:
         yield Plan(tuple((file,) for file in empty), None, rewrite=False)
-    if len(levels[0]) >= policy.level0_files:
-        yield from _level0(levels, policy)
-    elif len(levels[0]) >= policy.level0_overlap_files:
-        yield from _overwritten(levels)
-    scores = {
-        level: sum(file.nbytes for file in levels[level]) / policy.bytes_max(level)
-        for level in range(1, len(levels.levels))
-    }
+    # The fullest level goes first. If level 0 always did, a steady load would let level 1 grow, and each merge into it with it.
+    scores = {level: _bytes(levels[level]) / policy.bytes_max(level) for level in range(1, len(levels.levels))}
+    scores[0] = max(1, len(levels[0]) / policy.level0_files)
     for level in sorted(scores, key=lambda level: (-scores[level], level)):
-        if scores[level] > 1:
+        if level and scores[level] > 1:
             yield from _deeper(levels, level, compressed and level + 1 == policy.compressed_level)
+        elif not level and len(levels[0]) >= policy.level0_files:
+            yield from _level0(levels, policy)
+        elif not level and len(levels[0]) >= policy.level0_overlap_files:
+            yield from _overwritten(levels)
     yield from _worn(levels, policy, expired_until)
 
 

@@ -5,8 +5,11 @@ Bounds are in the encoding of `marble._core.rows`, and half open: a key lies in 
 
 from __future__ import annotations
 
+import itertools
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass
+from operator import attrgetter
+from typing import NamedTuple
 
 import pyarrow as pa
 
@@ -15,8 +18,7 @@ from marble.errors import UsageError
 from marble.model.schema import TableInfo
 
 
-@dataclass(frozen=True, slots=True)
-class KeyRange:
+class KeyRange(NamedTuple):
     """Keys from `lower` up to, and without, `upper`; None: to the end."""
 
     lower: bytes = b""
@@ -27,7 +29,7 @@ class KeyRange:
         """Whether no bytes lie in it."""
         return self.upper is not None and self.upper <= self.lower
 
-    def __contains__(self, key: bytes) -> bool:
+    def __contains__(self, key: bytes) -> bool:  # type: ignore[override]
         return self.lower <= key and (self.upper is None or key < self.upper)
 
     def __and__(self, other: KeyRange) -> KeyRange:
@@ -38,6 +40,36 @@ class KeyRange:
 
 NOTHING = KeyRange(b"", b"")
 """A range without keys."""
+
+
+def clipped(ranges: Sequence[KeyRange], bounds: KeyRange) -> Sequence[KeyRange]:
+    """What lies in `bounds` of `ranges`, which are disjoint and ascend."""
+    first = bisect_right(ranges, False, key=lambda each: each.upper is None or each.upper > bounds.lower)
+    end = len(ranges) if bounds.upper is None else bisect_left(ranges, bounds.upper, key=attrgetter("lower"))
+    found = [*ranges[first:end]]
+    for at in (0, -1) if found else ():
+        found[at] &= bounds
+    return [] if bounds.is_empty else found
+
+
+def disjoint(ranges: Sequence[KeyRange]) -> list[KeyRange]:
+    """The keys of `ranges` in ascending pieces, so that each range consists of whole pieces."""
+    steps: dict[bytes, int] = {}
+    for lower, upper in ranges:
+        if upper is None or lower < upper:
+            steps[lower] = steps.get(lower, 0) + 1
+            if upper is not None:
+                steps[upper] = steps.get(upper, 0) - 1
+    ends = sorted(steps)
+    depths = itertools.accumulate(map(steps.__getitem__, ends))
+    pieces = itertools.starmap(KeyRange, itertools.zip_longest(ends, ends[1:]))
+    return [*itertools.compress(pieces, depths)]
+
+
+def has_key(ranges: Sequence[KeyRange], key: bytes) -> bool:
+    """Whether one of `ranges`, which are disjoint and ascend, has `key`."""
+    at = bisect_right(ranges, key, key=attrgetter("lower"))
+    return at > 0 and key in ranges[at - 1]
 
 
 def encode_start(info: TableInfo, values: Sequence[object], *, text: bool = False) -> bytes:

@@ -622,7 +622,7 @@ class TableMachine:
 
     @property
     def backlog_bytes(self) -> int:
-        """How far files lag behind: what is in memory only, and what of level 0 should long have been merged."""
+        """How far files lag behind: what is in memory only, and what is due to be compacted."""
         return self.memory_bytes + self._debt_bytes
 
     @property

@@ -9,10 +9,13 @@ min, max   the smallest, the largest; of floats -0.0 counts as 0.0
 count      how many rows were written: what a writer gives for the column does not count
 append     the items of all lists, one after the other
 last       the last one that is not null
+bit_or     their bitwise or
 none       the last one, also if it is null
 =========  ===========================================================================================================
 
-For the first six a null changes nothing, and only nulls give null. Floats are added one after the other; NaN is one value.
+The operators of ``keep`` choose one whole row instead.
+
+With an operator, a null changes nothing, and only nulls give null. Floats are added one after the other; NaN is one value.
 
 The result depends only on the stored rows, the written rows and their order. The applier computes it, in
 ``marble/_core/apply/merge_operators.hpp``. This module repeats a merge for change feeds.

@@ -28,8 +28,11 @@ from marble.model.schema import TableInfo
 MayMatch = Callable[[pa.RecordBatch], pa.BooleanArray]
 """From the zone maps of a file (`marble._core.lsm.SSTable.zone_maps`) to which of its blocks can hold a row."""
 
-CHOICES_MAX: Final = 1000
+LISTED_MAX: Final = 1 << 16
 """Values of ``in`` that get a range each."""
+
+CHOICES_MAX: Final = 1000
+"""Keys that several short lists may multiply to, and still be looked up."""
 
 NAMED_KEYS_MAX: Final = 1 << 16
 """Whole keys that are looked up, in place of a scan from the least to the greatest."""
@@ -82,7 +85,8 @@ class Listed(NamedTuple):
         upper = first.upper[len(starts[0]) :] if first.upper and first.upper.startswith(starts[0]) else None
         keys, found = _key_range(info, self.demands), list[KeyRange]()
         for start in sorted({*starts}):
-            each = keys & KeyRange(start + lower, prefix_end(start) if upper is None else start + upper)
+            each = KeyRange(start + lower, prefix_end(start) if upper is None else start + upper)
+            each = keys & each if len(self.demands) > 1 else each
             if not each.is_empty:
                 follows = found and found[-1].upper == each.lower
                 found.append(KeyRange(found.pop().lower, each.upper) if follows else each)
@@ -197,7 +201,7 @@ def _listed(info: TableInfo, said: _Said, demands: list[_Comparison]) -> Listed 
     lists = (
         exactly(values, field.type)
         for column, op, values in said
-        if (column, op) == (field.name, "in") and len(values) <= CHOICES_MAX
+        if (column, op) == (field.name, "in") and len(values) <= LISTED_MAX
     )
     values = min((each for each in lists if each is not None), key=len, default=None)
     return None if values is None else Listed(info, start, values, demands)

@@ -8,27 +8,29 @@ Thread safety: one thread reads.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
-import pyarrow as pa
-
 from marble._core.lsm import Reader, Snapshot
-from marble._core.rows import RowFilter, bytes_of_buffers
-from marble.errors import CorruptionError, MarbleError
+from marble._core.rows import RowFilter
+from marble.errors import CorruptionError
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import Listed, MayMatch
-from marble.lsm.scan_ahead import STRETCH_BYTES, Rows, joined_batches, passing, read_parts
+from marble.lsm.scan_ahead import STRETCH_BYTES, Rows, passing, read_parts
 from marble.model.batches import first_rows
 
 RANGES_FEW: Final = 8
 """So many are each read as if alone, with threads and dictionaries."""
 
-ROWS_PER_RANGE: Final = 2048
-"""To begin a scan takes as long as to read and filter about so many."""
+ROWS_PER_RANGE: Final = 128
+"""To begin a range takes as long as to read and filter about so many."""
 
 SPARED: Final = 4
 """Scattered ranges are to have no more than one in so many of the rows: these have neither threads nor dictionaries."""
+
+
+MEMTABLE_ROW_BYTES: Final = 64
+"""A guess, since counting a memtable's rows takes a scan."""
 
 
 def quicker_ranges(reader: Reader, listed: Listed, bounds: KeyRange) -> list[KeyRange]:
@@ -36,7 +38,8 @@ def quicker_ranges(reader: Reader, listed: Listed, bounds: KeyRange) -> list[Key
     if len(listed.values) <= RANGES_FEW:
         return listed.ranges()
     files = (file.info for level in reader.files for file in level)
-    least = sum(file.rows for file in files if file.first_key in bounds and file.last_key in bounds)
+    least = sum(file.rows for file in files if not (bounds & KeyRange(file.first_key, file.last_key + b"\0")).is_empty)
+    least += sum(each.bytes_about for each in reader.memtables) // MEMTABLE_ROW_BYTES
     if least < ROWS_PER_RANGE * len(listed.values):
         return []
     ranges = listed.ranges()
@@ -67,22 +70,27 @@ class RangeScans:
     passes: RowFilter | None
     reverse: bool
     limit: int | None
+    limit_each: int | None
     batch_rows_max: int
     batch_bytes_max: int | None
 
     def rows_in(self, ranges: Sequence[KeyRange]) -> Rows:
         """Those of `ranges`, which lie apart and in order."""
+        if are_scattered(ranges) or self.limit_each is not None:
+            source = self.source if isinstance(self.source, Reader) else Reader([self.source])
+            found = source.scan_ranges(
+                [*ranges],
+                self.batch_rows_max,
+                self.columns,
+                reverse=self.reverse,
+                limit_each=self.limit_each if self.passes is None else None,
+                may_match=self.may_match,
+                batch_bytes_max=self.batch_bytes_max or STRETCH_BYTES,
+            )
+            return self.rows_among(found)
         if len(ranges) == 1:
             return self._limited(self._alone(ranges[0]), is_counted=self.passes is None)
-        in_order = ranges[::-1] if self.reverse else ranges
-        if not are_scattered(ranges):
-            return self._limited(_in_turn(map(self._alone, in_order)))
-        scans = self
-        if self.may_match is not None and isinstance(self.source, Reader):
-            matching = self.source.matching(self.may_match, ranges[0].lower, ranges[-1].upper)
-            scans = replace(self, source=matching, may_match=None)
-        bytes_max = self.batch_bytes_max or STRETCH_BYTES
-        return self.rows_among(read_each(map(scans._stored, in_order), self.batch_rows_max, bytes_max))
+        return self._limited(_in_turn(map(self._alone, ranges[::-1] if self.reverse else ranges)))
 
     def rows_among(self, found: Rows) -> Rows:
         """Those that are wanted of what was `found` in another way."""
@@ -116,23 +124,6 @@ class RangeScans:
 
     def _limited(self, rows: Rows, is_counted: bool = False) -> Rows:
         return rows if self.limit is None or is_counted else first_rows(rows, self.limit)
-
-
-def read_each(scans: Iterable[Rows], batch_rows_max: int, batch_bytes_max: int) -> Rows:
-    """The rows of many `scans`, which may be short. Ever more batches are joined, so that who wants few rows has few read."""
-    found: list[pa.RecordBatch] = []
-    count, left = 1, batch_bytes_max
-    try:
-        for batch in _in_turn(scans):
-            if (nbytes := bytes_of_buffers(batch)) > left or len(found) == count:
-                yield from joined_batches(found, batch_rows_max)
-                found, count, left = [], 2 * len(found) or 1, batch_bytes_max
-            found.append(batch)
-            left -= nbytes
-    except MarbleError:
-        yield from joined_batches(found, batch_rows_max)
-        raise
-    yield from joined_batches(found, batch_rows_max)
 
 
 def _in_turn(scans: Iterable[Rows]) -> Rows:

@@ -18,7 +18,7 @@ from marble._core.filters import columns_read
 from marble._core.lsm import Reader, Snapshot
 from marble._core.rows import KeyCodec, RowFilter, columns_in
 from marble.errors import CorruptionError, UsageError
-from marble.lsm.keyrange import NOTHING, KeyRange
+from marble.lsm.keyrange import NOTHING, KeyRange, clipped
 from marble.lsm.pushdown import living_blocks, named_keys, push_down
 from marble.lsm.range_scans import RangeScans, are_scattered, quicker_ranges
 from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX
@@ -213,6 +213,7 @@ class TableView:
         dictionaries: Sequence[str] = (),
         entries: EntryRanges | None = None,
         ranges: Sequence[KeyRange] = (),
+        limit_each: int | None = None,
     ) -> Batches:
         """Read rows in key order, in bounded memory.
 
@@ -238,7 +239,9 @@ class TableView:
         entries
             May leave out rows that have no entry there; see the same.
         ranges
-            Apart and in order, for a scan without `filter` and `entries`. If there are any, gives only rows whose keys lie in one of them.
+            Disjoint and ascending, for a scan without `filter` and `entries`. If there are any, gives only rows in them.
+        limit_each
+            Rows beyond so many of one range may be left out.
 
         Raises
         ------
@@ -272,7 +275,7 @@ class TableView:
             filter = living if filter is None else filter & living  # noqa: A001
             if isinstance(self.snapshot, Reader) and self._has_expired(self.snapshot):
                 may_match = living_blocks(self.info, self.expired_until, may_match)
-        ranges = [each for each in map(bounds.__and__, ranges) if not each.is_empty] if ranges else [bounds]
+        ranges = clipped(ranges, bounds) if ranges else [bounds]
         read = wanted if filter is None else columns_read(schema, wanted, filter)
         given = schema.remove_metadata() if read == schema.names else pa.schema([schema.field(name) for name in read])
         numbered = [] if keys_found is not None or are_scattered(ranges) else self._numbered(dictionaries, read, filter)
@@ -281,7 +284,17 @@ class TableView:
         result = given if passes is None else pa.schema([given.field(name) for name in wanted])
         typed = partial(self._typed, schema=given)
         scans = RangeScans(
-            self.snapshot, read, numbered, may_match, typed, passes, reverse, limit, batch_rows_max, batch_bytes_max
+            self.snapshot,
+            read,
+            numbered,
+            may_match,
+            typed,
+            passes,
+            reverse,
+            limit,
+            limit_each,
+            batch_rows_max,
+            batch_bytes_max,
         )
         if keys_found is None:
             return Batches(result, scans.rows_in(ranges))
@@ -303,7 +316,7 @@ class TableView:
                     continue
                 start += count
                 if there.true_count:
-                    yield filter_rows(rows, there)
+                    yield filter_rows(rows, there) if there.false_count else rows
                 count = max(1, min(4 * count, KEYS_AT_ONCE, bytes_max * rows.num_rows // max(1, rows.nbytes)))
 
     def check_floats(self, wanted: pa.Schema) -> None:

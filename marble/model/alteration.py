@@ -25,7 +25,7 @@ import pyarrow.types as pt
 from marble.errors import UsageError
 from marble.model.metadata import Metadata, after_alteration
 from marble.model.schema import COLUMNS_MAX, Lineage, TableInfo, check_table, nearest, shown
-from marble.model.table_options import check_options
+from marble.model.table_options import KEEP_OPERATORS, check_options
 from marble.model.whole_numbers import is_float_of, whole_max
 
 DEFINITIONS_MAX: Final = 1000
@@ -81,6 +81,9 @@ def altered(
     schema, key = check_table(table.name, pa.schema([*fields, *change.add.schema]), table.key)
     numbers = (*(number for number, _, _ in kept), *(id_ * COLUMNS_MAX + i for i in range(change.add.num_columns)))
     options = table.options
+    for name, operator in options.merge:
+        if operator in KEEP_OPERATORS and name in change.drop:
+            raise UsageError(f"{where}: column {name!r} decides which row is kept, and cannot be dropped")
     merge = tuple((names.get(name, name), operator) for name, operator in options.merge if name not in change.drop)
     metadata = after_alteration(options.metadata, change.drop, names) + change.metadata
     ttl_column = names.get(options.ttl_column or "", options.ttl_column)

@@ -60,7 +60,9 @@ class ScanRequest:
     repeatable
         Who reads can begin anew, and would rather than wait for a node that has fallen silent.
     ranges
-        If there are any, only rows whose keys lie in one of them. Apart and in order; not with `filter` or `entries`.
+        If there are any, only rows in them are wanted; others may come too. Disjoint and ascending; not with `filter` or `entries`.
+    limit_each
+        Only the first so many rows of each of `ranges` are wanted; more may come.
     ordered_if_few
         Many rows need no order: their reader groups or sorts them. Few still give the same floats and ties as in any table.
     """
@@ -81,6 +83,7 @@ class ScanRequest:
     repeatable: bool = field(default=False, compare=False)
     ranges: tuple[tuple[bytes, bytes | None], ...] = ()
     ordered_if_few: bool = False
+    limit_each: int | None = None
 
 
 # Nobody changes one of these or of the next. Frozen, they would take five times as long to make.

@@ -18,7 +18,10 @@ from marble.model.metadata import Metadata, check_metadata
 TTL_US_MAX: Final = 2**53
 """285 years: the difference of a time and a time to live then fits every type of time."""
 
-MERGE_OPERATORS: Final = ("sum", "min", "max", "count", "append", "last")
+KEEP_OPERATORS: Final = ("keep_first", "keep_largest", "keep_smallest")
+"""These choose a whole row, so a table has at most one, and no other operator. The first stands with a key column."""
+
+MERGE_OPERATORS: Final = ("sum", "min", "max", "count", "append", "last", "bit_or", *KEEP_OPERATORS)
 """What a write does to a value that is there already; see `marble.lsm.merge`."""
 
 _COMPRESSIONS: Final = (None, "lz4", "zstd")
@@ -109,9 +112,11 @@ def _check_merge(where: str, schema: pa.Schema, key: Sequence[str], merge: Seque
         raise UsageError(f"{where}: merge operators: {what}")
     for column, operator in merge:
         if operator not in MERGE_OPERATORS:
-            known = ", ".join(repr(each) for each in MERGE_OPERATORS)
+            known = ", ".join(repr(each) for each in MERGE_OPERATORS if each not in KEEP_OPERATORS)
             raise UsageError(f"{where}, column {column!r}: {operator!a} is no merge operator; there is {known}")
-        if column in key:
+        if operator in KEEP_OPERATORS and len(merge) > 1:
+            raise UsageError(f"{where}: keep chooses whole rows, and merge combines columns: give only one of them")
+        if column in key and operator != "keep_first":
             raise UsageError(f"{where}, column {column!r}: the key says which row it is: it cannot be merged")
         type_ = schema.field(column).type
         advice = _merge_advice(operator, type_)
@@ -130,7 +135,11 @@ def _merge_advice(operator: str, type_: pa.DataType) -> str:
     if operator == "append":
         flat = (pt.is_list(type_) or pt.is_large_list(type_)) and not pt.is_nested(type_.value_type)
         return "" if flat else "use a list or large_list of values that are no lists or structs themselves"
-    if operator in ("min", "max"):
+    if operator == "bit_or":
+        return "" if pt.is_integer(type_) else "use an integer"
+    if operator in ("keep_largest", "keep_smallest") and pt.is_floating(type_):
+        return "use an integer, a time or a string, since NaN has no order"
+    if operator in ("min", "max", "keep_largest", "keep_smallest"):
         unordered = pt.is_nested(type_) or pt.is_float16(type_) or pt.is_interval(type_)
         return "use a type that has an order, e.g. a number, a time or a string" if unordered else ""
     return ""
@@ -139,8 +148,12 @@ def _merge_advice(operator: str, type_: pa.DataType) -> str:
 def fill(batch: pa.RecordBatch, schema: pa.Schema, options: TableOptions) -> pa.RecordBatch:
     """`batch` with columns of the table that it lacks: those that apply makes anyhow (`TableOptions.filled`), and those with a merge
     operator, in which nulls change nothing. Without any other column it stays, and is refused."""
-    for name, _ in options.merge:
-        if name not in (*batch.schema.names, *options.filled) and schema.field(name).nullable:
+    for name, operator in options.merge:
+        if (
+            operator not in KEEP_OPERATORS
+            and name not in (*batch.schema.names, *options.filled)
+            and schema.field(name).nullable
+        ):
             batch = batch.append_column(schema.field(name), pa.nulls(batch.num_rows, schema.field(name).type))
     for name in options.filled:
         if name not in batch.schema.names:

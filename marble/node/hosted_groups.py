@@ -26,6 +26,7 @@ from marble.node.opening import left_behind, open_driver
 from marble.node.options import NodeOptions
 from marble.node.partition_groups import ended
 from marble.node.pending_requests import PendingRequests
+from marble.node.write_throttle import WriteThrottle
 from marble.placement.loads import ENTRY_BYTES
 from marble.raft.core import Raft
 from marble.raft.messages import Message, MessageKind
@@ -86,6 +87,7 @@ class HostedGroups:
         self.stores: list[SnapshotStore] = []
         """The snapshots of all groups that run, and of those in `dropped`."""
         self.dropped = DroppedGroups(self.stores)
+        self.throttle = WriteThrottle(options.backlog_bytes_max)
         self._options = options
         self._files = files
         self._log = log
@@ -153,6 +155,7 @@ class HostedGroups:
             self._groups.memory,
             dict if group < FIRST_GROUP else lambda: self.endpoints,
             lambda: self._log.lacks_space,
+            self.throttle,
         )
         if group not in self._alone and group < FIRST_GROUP:
             self._shared = (*self._shared, self.requests[group])

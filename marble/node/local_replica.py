@@ -77,7 +77,8 @@ def scan_view(view: TableView, request: ScanRequest, batch_bytes_max: int | None
         batch_bytes_max=batch_bytes_max,
         dictionaries=request.dictionaries,
         entries=request.entries,
-        ranges=[KeyRange(*each) for each in request.ranges],
+        ranges=[*map(KeyRange._make, request.ranges)],
+        limit_each=request.limit_each,
     )
     batches.index, batches.definition = view.state_index, view.info.id
     return batches

@@ -743,10 +743,8 @@ class Node:
         return {} if place is None else {leader: place}
 
     def _pressure(self) -> float:
-        """What lags behind of the tables' files, as a part of what may before writers are refused."""
-        # To ask a protocol whether a machine has files takes a hundred times as long.
-        backlogs = [getattr(machine, "backlog_bytes", 0) for machine in [*self.machines.values()]]
-        backlog: float = max(backlogs, default=0) / self.options.backlog_bytes_max
+        """What waits for a flush or a compaction, as a part of its limit."""
+        backlog = self._hosted.throttle.backlog / self.options.backlog_bytes_max
         return backlog if self._groups.memory is None else max(backlog, self._groups.memory.share)
 
     def _status(self, driver: Driver, names: bool = True, brief: bool = False) -> dict[str, Any]:

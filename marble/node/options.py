@@ -82,7 +82,7 @@ class NodeOptions:
     memory: MemoryShares | None = None
     """What the node may have of the machine's memory. None: each group's tables are bounded for themselves, and so are caches."""
     backlog_bytes_max: int = 1024 * 1024 * 1024
-    """Writes wait, and are then refused with UnavailableError, while tables' files lag further behind than this."""
+    """Scales `marble.node.write_throttle.WriteThrottle`: writes slow down from half of this backlog on."""
     snapshot_piece_bytes: int = 1024 * 1024
     """What one message carries of a snapshot; at most ``append_bytes_max`` counts, or `PIECE_BYTES_MIN`."""
     snapshot_window_bytes_max: int = 16 * 1024 * 1024

@@ -25,6 +25,7 @@ from marble.model.machine import StoredMachine
 from marble.model.partitioning import FIRST_GROUP
 from marble.node.held_offers import HeldOffers
 from marble.node.options import NodeOptions
+from marble.node.write_throttle import WriteThrottle
 from marble.raft.messages import RoleChanged
 from marble.replica.driver import Driver, Outcome
 from marble.replica.futures import Committed, Offer, OfferStream, ReadFutures
@@ -77,6 +78,8 @@ class PendingRequests:
         Where the nodes of the cluster are, if they tell another group when they move.
     lacks_space
         Whether the disk is full.
+    throttle
+        That of the node.
     """
 
     def __init__(
@@ -90,8 +93,10 @@ class PendingRequests:
         memory: MemtableMemory | None = None,
         places: Callable[[], Mapping[int, str]] = dict,
         lacks_space: Callable[[], bool] = lambda: False,
+        throttle: WriteThrottle | None = None,
     ) -> None:
         self.driver = driver
+        self._throttle = throttle or WriteThrottle(options.backlog_bytes_max)
         self._memory = memory
         self._replicator = driver.replicator
         self._lacks_space = lacks_space
@@ -200,8 +205,8 @@ class PendingRequests:
         if not batch:
             return self._waits
         try:
-            self._check_backlog()
-            first = self.driver.propose(batch)
+            admitted = self._admitted(batch, now)
+            first = self.driver.propose(admitted)
         except NotLeaderError as not_leader:
             self._refuse(batch, not_leader)
         except UnavailableError as full:
@@ -211,9 +216,12 @@ class PendingRequests:
             else:
                 self._refuse(batch, full)
         else:
-            self._release(batch)
+            self._offers = batch[len(admitted) :]
+            self._has_steps |= steps and bool(self._offers)
+            self._throttle.admit(sum(offer.proposal.nbytes for offer in admitted))
+            self._release(admitted)
             if self._held.looked:
-                self._held.proposed(first.index, batch)
+                self._held.proposed(first.index, admitted)
         return self._waits
 
     @property
@@ -227,14 +235,13 @@ class PendingRequests:
 
     def _admits_all(self) -> bool:
         """Whether a write may enter the log without the engine: nothing waits, lags, or is locked or limited."""
-        machine = self._stored
         return (
             not self._waits
             and self.driver.raft.applied_index >= self._replicator.noop_index
             and not self._held.has_locks
             and self.refusal is None
             and self._options.log_bytes_max is None
-            and (machine is None or machine.backlog_bytes < self._options.backlog_bytes_max // 2)
+            and not self._throttle.is_active
             and (self._memory is None or self._memory.share < CROWDED)
             and not self._lacks_space()
         )
@@ -244,6 +251,7 @@ class PendingRequests:
         raft = self.driver.raft
         leading = raft.term if raft.role is Role.LEADER else 0
         self._held.led(leading, raft.last_index)
+        self._throttle.note(self.driver.group, 0 if self._stored is None else self._stored.backlog_bytes)
         open_term = leading if leading and self._admits_all() else 0
         waits = self.pending.any or self._waits
         bytes_max = self._options.uncommitted_bytes_max // 2
@@ -256,19 +264,23 @@ class PendingRequests:
             else:
                 future.set_result(Committed(*reply))
 
-    def _check_backlog(self) -> None:
-        """Raise UnavailableError while the machine's files lag too far behind: who writes waits, who applies never does."""
+    def _admitted(self, batch: list[Offer], now: float) -> list[Offer]:
+        """The first of `batch`, as many as flushes and compactions keep up with. Raises LimitError if that is none."""
         if self._memory is not None and self._memory.share >= 1:
             raise LimitError.of(
                 "memory_bytes_max",
                 f"tables are written faster than their files: {self._memory.nbytes} bytes wait in memory, all that memory_bytes_max allows",
             )
-        limit = self._options.backlog_bytes_max
-        if self._stored is not None and self._stored.backlog_bytes > limit:
+        credit = self._throttle.credit(now)
+        if credit <= 0:
             raise LimitError.of(
                 "backlog",
-                f"tables are written faster than their files: {self._stored.backlog_bytes} bytes wait, more than {limit}",
+                f"the disk does not keep up: {self._throttle.backlog:,} bytes wait for a flush or compaction; retry later",
             )
+        for count, offer in enumerate(batch, 1):
+            if (credit := credit - offer.proposal.nbytes) <= 0:
+                return batch[:count]
+        return batch
 
     def change_membership(
         self,
@@ -426,6 +438,7 @@ class PendingRequests:
         for offer in offers:
             offer.future.set_exception(gone)
         self.pending.abandon(gone)
+        self._throttle.note(self.driver.group, 0)
         self._replicator.stop(gone)
         self._reply()
         for handover in self._handovers:

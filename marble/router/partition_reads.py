@@ -29,7 +29,7 @@ from marble.router.indexes import GroupIndexes
 from marble.router.key_routing import FIRST
 from marble.router.merging import merged, merged_if_few
 from marble.router.partitions import Catalog, TablePartitions
-from marble.router.pruning import pruned_by_hash, pruned_by_range
+from marble.router.pruning import pruned_by_hash, pruned_by_range, ranges_by_hash
 from marble.router.route import GroupRoute
 from marble.router.snapshots import Cut, at_one_moment, each_at_moment
 from marble.runtime.deadlines import left_s, until
@@ -154,8 +154,12 @@ class PartitionReads:
         request = replace(request, dictionaries=())  # The rows of several partitions must have one type.
         if self._partitions.is_ranged:
             return self._catalog.key_routing.retried(table, lambda: self._scan_ranges(request, held))
-        numbers = pruned_by_hash(table, self._partitions.codec, request.lower, request.upper, request.filter)
-        if len(numbers) == 1:
+        codec = self._partitions.codec
+        if request.ranges:
+            ranges = ranges_by_hash(table, codec, request.ranges)
+        else:
+            ranges = dict.fromkeys(pruned_by_hash(table, codec, request.lower, request.upper, request.filter), ())
+        if len(numbers := [*ranges]) == 1:
             [only] = self._begin_scans([(numbers[0], request)], held)
             only.index = self._index_of(numbers, [only])
             return only
@@ -163,7 +167,9 @@ class PartitionReads:
         columns = request.columns if request.ordered else None
         keys = () if columns is None else tuple(name for name in table.key if name not in columns)
         asked = replace(request, columns=(*columns, *keys)) if columns is not None and keys else request
-        sources = self._begin_scans([(number, asked) for number in numbers], held)
+        sources = self._begin_scans(
+            [(number, replace(asked, ranges=own) if own else asked) for number, own in ranges.items()], held
+        )
         schema = sources[0].schema
         rows: Iterator[pa.RecordBatch]
         if request.ordered:

@@ -22,6 +22,8 @@ from marble.model.constants import exactly
 from marble.model.key_ranges import Part
 from marble.model.schema import TableInfo
 
+type Ranges = tuple[tuple[bytes, bytes | None], ...]
+
 COMBINATIONS_MAX: Final = 10_000
 """Of values of the columns that divide a table: more of them are in nearly every partition."""
 
@@ -50,6 +52,29 @@ def pruned_by_hash(
         return only
     _, ends = codec.encode(rows).divide(count)
     return [number for number, (start, end) in enumerate(itertools.pairwise([0, *ends])) if start < end]
+
+
+def ranges_by_hash(table: TableInfo, codec: KeyCodec, ranges: Ranges) -> dict[int, Ranges]:
+    """Those of `ranges` that each partition can have rows in."""
+    assert table.partitioning is not None
+    by, count = table.partitioning.by, table.partitioning.count
+    widths = [_codec_of(each).width for each in codec.schema.types]
+    starts = [start for lower, upper in ranges if (start := _leading(lower, upper, widths)) is not None]
+    if by != table.key[: len(by)] or len(starts) < len(ranges):
+        return dict.fromkeys(range(count), ranges)
+    order, ends = codec.encode(codec.decode(starts)).divide(count)
+    ordered = [ranges[at] for at in order.to_pylist()]
+    places = enumerate(itertools.pairwise([0, *ends]))
+    return {number: tuple(ordered[start:end]) for number, (start, end) in places if start < end}
+
+
+def _leading(lower: bytes, upper: bytes | None, widths: Sequence[int | None]) -> bytes | None:
+    """The first columns, of these `widths`, if all keys of a range have them in common."""
+    end = 0
+    for width in widths:
+        end += len(lower[end:].partition(_TEXT_END)[0] + _TEXT_END) if width is None else width
+    behind = prefix_end(start := lower[:end])
+    return None if end > len(lower) or (behind is not None and (upper is None or upper > behind)) else start
 
 
 def pruned_by_range(table: TableInfo, parts: Sequence[Part], condition: pc.Expression | None) -> Sequence[Part]:

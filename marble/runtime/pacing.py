@@ -18,9 +18,6 @@ UNHURRIED: Final = 1 / 8
 UNBRIDLED: Final = 3 / 8
 """From this part on they are written as fast as the disk takes them. Between the two, the pauses shrink evenly."""
 
-LOOK_BYTES: Final = 2 * 1024 * 1024
-"""After so many it is asked anew how much waits: that takes a look at all groups, of which each may write a small file."""
-
 
 class Pacer:
     """Makes who writes files wait: a `marble.model.machine.Pace`. Any thread.
@@ -39,16 +36,11 @@ class Pacer:
         self._bytes_per_s = bytes_per_s
         self._pressure = pressure
         self._stopped = stopped
-        self._hurry = 0.0
-        self._bytes_since_look = LOOK_BYTES
 
     def pause_s(self, nbytes: int) -> float:
         """How long to wait after `nbytes` were written."""
-        self._bytes_since_look += nbytes
-        if self._bytes_since_look >= LOOK_BYTES:
-            self._bytes_since_look = 0
-            self._hurry = min(1.0, max(0.0, (self._pressure() - UNHURRIED) / (UNBRIDLED - UNHURRIED)))
-        return nbytes / self._bytes_per_s * (1 - self._hurry)
+        hurry = min(1.0, max(0.0, (self._pressure() - UNHURRIED) / (UNBRIDLED - UNHURRIED)))
+        return nbytes / self._bytes_per_s * (1 - hurry)
 
     def __call__(self, nbytes: int) -> None:
         """Wait until more than `nbytes` may be written. Raises UnavailableError if the node stops."""

@@ -5,6 +5,7 @@ Rule 1: what a change does to a row depends on nothing but the row itself. So it
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import itertools
 import json
@@ -20,6 +21,9 @@ from marble.sql.delegation import delegated
 from marble.sql.engine import Parameters, connection, load_duckdb, value_of
 from marble.sql.pivots import PIVOT, with_static_pivots
 from marble.sql.syntax_nodes import check_known, impure_table_functions, walk
+
+ANALYZED_CHARS_MAX: Final = 2048
+"""Of a change whose analysis is cached."""
 
 QUERY_CHARS_MAX: Final = 1 << 20
 """A longer one has values in it that should be parameters, or rows of a table."""
@@ -537,6 +541,22 @@ def _assignments(words: _Words, what: str) -> tuple[tuple[str, ...], tuple[str, 
 
 def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Parameters, what: str) -> Rows:
     """What the change `what` is for. Raises UsageError if it depends on more than each row by itself."""
+    is_short = len(condition) + sum(map(len, values)) < ANALYZED_CHARS_MAX
+    rows, node, used = (_analyzed if is_short else _analyzed.__wrapped__)(table, values, condition, what)
+    if isinstance(parameters, Sequence) and used < len(parameters):
+        return rows  # More rows may be meant. No shorter way, then: DuckDB refuses values without a use.
+    where = node["where_clause"]
+    return dataclasses.replace(
+        rows,
+        equal=where and _equal(where, table, parameters),
+        compared=where and _compared(where, table, parameters),
+        sums=tuple(_sum(each, table, parameters) for each in node["select_list"][1:]),
+    )
+
+
+@functools.lru_cache(maxsize=256)
+def _analyzed(table: str, values: tuple[str, ...], condition: str, what: str) -> tuple[Rows, dict[str, Any], int]:
+    """What does not depend on parameters of `_rows`; its syntax tree; and how many parameters it has."""
     node = _parsed(Rows(table, values, condition, None, ()).query("1"), what)
     where = node["where_clause"]
     _check_per_row(node, what)
@@ -556,13 +576,11 @@ def _rows(table: str, values: tuple[str, ...], condition: str, parameters: Param
     named = tuple(name for path in paths for name in path)
     is_whole_named = bool(stars) or any(len(path) == 1 and path[0].lower() == table.lower() for path in paths)
     used = {each["identifier"] for each in _of_class(node, "PARAMETER")}
-    if isinstance(parameters, Sequence) and len(used) < len(parameters):
-        # More rows may be meant. No shorter way, then: DuckDB refuses values without a use.
-        return Rows(table, values, condition, None, named, is_whole_named=is_whole_named, defaults=defaults)
-    equal = where and _equal(where, table, parameters)
-    compared = where and _compared(where, table, parameters)
-    sums = tuple(_sum(each, table, parameters) for each in node["select_list"][1:])
-    return Rows(table, values, condition, equal, named, compared, sums, is_whole_named, defaults)
+    return (
+        Rows(table, values, condition, None, named, is_whole_named=is_whole_named, defaults=defaults),
+        node,
+        len(used),
+    )
 
 
 def _may_mean_row_number(star: dict[str, Any]) -> bool:

@@ -70,7 +70,8 @@ def check_serializable(committed: Sequence[Transaction]) -> bool:
         if each.previous is not None and each.previous not in committed:
             raise Violation(f"{each} has committed, although the one before it has not: {each.previous}")
     stack: list[tuple[tuple[Transaction, ...], Rows]] = [(tuple(sorted(committed, key=lambda each: each.begun)), {})]
-    furthest, seen = stack[0], set()
+    furthest = stack[0]
+    seen: set[object] = set()
     while stack:
         left, state = stack.pop()
         if not left:

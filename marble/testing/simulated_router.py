@@ -140,7 +140,7 @@ class SimulatedRouter:
         """It is never closed."""
 
     def _watch(self, queue: WriteQueue) -> None:
-        self.after(lambda: queue.expire(self.now()) and self._watch(queue), 0.25)
+        self.after(lambda: self._watch(queue) if queue.expire(self.now()) else None, 0.25)
 
     def _connect(self, group: int, queue: WriteQueue, mode: int) -> None:
         link = _Link(self, self._view, group)
@@ -156,15 +156,16 @@ class SimulatedRouter:
         def answered(group: int, state: TableView) -> None:
             found[group] = state
             if len(found) < len(groups) or is_over.done():
-                return None
+                return
             is_over.set_result(None)
             try:
                 cut.add({each: state_index(view.index, view.joint_index) for each, view in found.items()})
             except TornReadError:
                 self._view.context.injected["reads that were repeated"] += 1
-                return self.fetch(table, then, attempts - 1) if attempts else then(False)
-            self._states = found
-            return then(True)
+                self.soon(partial(self.fetch, table, then, attempts - 1) if attempts else partial(then, False))
+            else:
+                self._states = found
+                then(True)
 
         def look(group: int, machine: TableMachine, held: set[int] | None = None) -> None:
             if (info := table_in(machine, table)) is None or machine.damaged() or is_over.done():

@@ -108,6 +108,7 @@ class _Client:
         self._workload = workload
         self._loop = workload.loop
         self._tables = tables
+        self._usual = 0
         self._begin(None, None)
 
     def _begin(self, previous: Workspace | None, after: Transaction | None) -> None:

@@ -44,8 +44,8 @@ class Limits:
     """Two snapshots of moderate tables and some log. With less, the next ones may fail."""
     disk_free_share: float = 0.05
     """Of a small file system this share is enough, if it is less than that."""
-    backlog_bytes: int = 768 * MIB
-    """Of compaction. At 1 GiB writes are refused (`NodeOptions.backlog_bytes_max`)."""
+    backlog_bytes: int = 1792 * MIB
+    """Of compaction. Writes are then throttled to 8 MiB/s (`marble.node.write_throttle`)."""
     sync_usual_s: float = 0.1
     """Half of the log's syncs must be quicker. A hard disk takes a tenth of it, and every write waits for one."""
     commit_usual_s: float = 0.5
@@ -292,7 +292,7 @@ def _storage(seen: Observation, limits: Limits) -> Check:
     backlog = seen.status.get("backlog_bytes", 0)
     if backlog > limits.backlog_bytes:
         return Check(
-            False, f"{backlog:,} bytes wait for compaction (limit {limits.backlog_bytes:,}): writes will be refused"
+            False, f"{backlog:,} bytes wait for compaction (limit {limits.backlog_bytes:,}): writes are very slow"
         )
     return Check(True, f"{seen.status.get('memory_bytes', 0):,} bytes in memory, {backlog:,} to be compacted")
 

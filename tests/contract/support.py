@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pyarrow as pa
@@ -40,6 +41,12 @@ def transact(db: marble.Database, *steps: Callable[[marble.Transaction], object]
         for step in steps:
             step(t)
     return t.index
+
+
+def elsewhere(call: Callable[..., object], *args: object) -> object:
+    """Outside of this thread's block."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(call, *args).result(WAIT_S)
 
 
 def follow(table: marble.Table, since: Any, **options: Any) -> tuple[list[Row], Any]:

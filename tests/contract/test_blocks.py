@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 import pytest
 
 import marble
-from contract.support import PEOPLE, WAIT_S, Create, follow, ids, people, position, rows, transact
+from contract.support import PEOPLE, Create, elsewhere, follow, ids, people, position, rows, transact
 
 COUNTS = pa.schema([("id", pa.int64()), ("n", pa.int64())])
 
@@ -21,12 +21,6 @@ def table(create: Create) -> marble.Table:
     table = create(COUNTS, ["id"])
     table.write([{"id": id_, "n": 10} for id_ in (2, 4, 6)])
     return table
-
-
-def elsewhere(call: Callable[..., object], *args: object) -> object:
-    """Outside of this thread's block."""
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(call, *args).result(WAIT_S)
 
 
 def counts(table: marble.Table) -> dict[int, int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -95,3 +96,45 @@ def test_a_row_expires_without_a_write_and_without_a_change(create: Create) -> N
         assert time.monotonic() < deadline
         pause.wait(0.02)
     assert [row["_marble_operation"] for row in follow(table, since)[0]] == ["write"]
+
+
+VERSIONS = pa.schema([("id", pa.int64()), ("version", pa.int64()), ("text", pa.string())])
+
+
+@pytest.mark.parametrize(
+    ("keep", "kept"), [("first", "a"), (marble.largest("version"), "e"), (marble.smallest("version"), "d")]
+)
+def test_keep_chooses_whole_rows(create: Create, keep: object, kept: str) -> None:
+    table = create(VERSIONS, ["id"], keep=keep)
+    given = dict(zip("abcdef", [None, 5, 7, 3, 7, None], strict=True))
+    for id_, size in enumerate((1, 2, 6)):
+        for texts in itertools.batched(given, size, strict=True):
+            table.write([{"id": id_, "version": given[text], "text": text} for text in texts])
+        assert table.get(id_) == {"id": id_, "version": given[kept], "text": kept}
+    table.alter(add={"more": pa.int8()})
+    table.write({"id": 0, "version": 6, "more": 1})
+    assert table.get(0)["more"] is None
+    table.delete(0)
+    table.write({"id": 0, "version": 6})
+    assert table.get(0)["version"] == 6
+
+
+def test_what_cannot_be_kept_is_refused(create: Create) -> None:
+    for options, says in (
+        ({"keep": "last"}, "keep is 'first'"),
+        ({"keep": marble.largest("verison")}, "did you mean 'version'"),
+        ({"keep": marble.largest("id")}, "key"),
+        ({"keep": "first", "merge": {"version": "sum"}}, "only one of them"),
+        ({"merge": {"text": "bit_or"}}, "use an integer"),
+    ):
+        with pytest.raises(marble.UsageError, match=says):
+            create(VERSIONS, ["id"], **options)
+    with pytest.raises(marble.UsageError, match="decides which row is kept"):
+        create(VERSIONS, ["id"], keep=marble.largest("version")).alter(drop=["version"])
+
+
+def test_bit_or_ignores_nulls(create: Create) -> None:
+    table = create(VERSIONS, ["id"], merge={"version": "bit_or"})
+    table.write([{"id": 1, "version": 1}, {"id": 2}, {"id": 1, "version": -(2**63)}])
+    table.write([{"id": 1}, {"id": 1, "version": 5}])
+    assert table.get_many([1, 2])["version"].to_pylist() == [-(2**63) + 5, None]

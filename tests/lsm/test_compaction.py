@@ -209,9 +209,15 @@ def test_levels_must_be_in_order() -> None:
         levels([], [file("a", "c"), file("c", "d")])
 
 
-def test_backlog_counts_when_compaction_does_not_keep_up() -> None:
-    assert backlog_bytes(levels([file("a", "b", 5)] * 6), POLICY) == 0
-    assert backlog_bytes(levels([file("a", "b", 5)] * 7), POLICY) == 35
+def test_the_backlog_grows_file_by_file() -> None:
+    assert [backlog_bytes(levels([file("a", "b", 5)] * count), POLICY) for count in range(1, 6)] == [0, 0, 5, 10, 15]
+    assert backlog_bytes(levels([], [file("a", "b", POLICY.level1_bytes + 7)]), POLICY) == 7
+
+
+def test_a_level_that_is_far_too_large_goes_before_level_0() -> None:
+    above = [file("a", "b", POLICY.level1_bytes)] * POLICY.level0_files
+    assert plan_compaction(levels(above, [file("a", "c", POLICY.level1_bytes)]), POLICY).level == 1
+    assert plan_compaction(levels(above, [file("a", "c", 2 * POLICY.level1_bytes)]), POLICY).level == 2
 
 
 ranges = st.tuples(st.integers(0, 40), st.integers(0, 8), st.integers(1, 40))

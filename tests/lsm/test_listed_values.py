@@ -17,8 +17,7 @@ from reference.lsm import Tree
 from marble._core.rows import KeyCodec
 from marble.lsm import range_scans
 from marble.lsm.keyrange import KeyRange
-from marble.lsm.pushdown import CHOICES_MAX, push_down, ranges_of
-from marble.lsm.range_scans import read_each
+from marble.lsm.pushdown import LISTED_MAX, push_down, ranges_of
 from marble.lsm.view import TableView
 from marble.model.schema import TableInfo, check_table
 
@@ -92,7 +91,7 @@ def thousand() -> TableView:
         (A.isin([1, 8]) & (DAYS[7] == B) & (C < 3), 6, 2),
         ((A == 4) & B.isin(DAYS[::3]), 40, 4),
         (A.isin([1, 8]) & (DAYS[7] < B) & (DAYS[2] > B), 0, 1),
-        (A.isin(range(0, 2 * CHOICES_MAX + 1, 2)), 1000, 0),
+        (A.isin(range(0, 2 * LISTED_MAX + 1, 2)), 1000, 0),
     ],
     ids=lambda each: None if isinstance(each, int) else "filter",
 )
@@ -102,8 +101,13 @@ def test_no_rows_between_the_values_are_read(thousand: TableView, filter_: Any, 
 
 @pytest.mark.parametrize(
     ("values", "rows_per_range", "read"),
-    [([1, 8], 10**6, 200), ([0, 5, 9], 200, 300), ([0, 5, 9], 230, 1000), ([0, 2, 4, 9], 0, 1000), ([1, 3, 5], 1, 500)],
-    ids=["few", "scattered", "small table", "much of it", "small part of the files"],
+    [
+        ([1, 8], 10**6, 200),
+        ([0, 5, 9], 200, 300),
+        ([0, 5, 9], 2000, 1000),
+        ([0, 1, 2, 4, 5, 7, 8, 9], 0, 1000),
+    ],
+    ids=["few", "scattered", "small table", "much of it"],
 )
 def test_many_ranges_are_read_only_where_one_scan_would_take_longer(
     thousand: TableView, monkeypatch: pytest.MonkeyPatch, values: list[int], rows_per_range: int, read: int
@@ -129,16 +133,13 @@ def test_a_limit_counts_over_all_ranges(thousand: TableView) -> None:
     assert thousand.scan(["a"], ranges=ranges, limit=101).read_all()["a"].to_pylist() == [1] * 100 + [8]
 
 
-def test_short_scans_are_joined_within_bounds_and_not_long_before_they_are_wanted() -> None:
-    def scans() -> Any:
-        for number in range(1000):
-            begun.append(number)
-            yield iter([pa.record_batch({"x": [number] * 4})])
-
-    begun: list[int] = []
-    next(read_each(scans(), 1000, 1 << 20))
-    assert len(begun) == 2
-    for rows_max, bytes_max in ((40, 1 << 20), (1000, 8 * 40)):
-        batches = [*read_each(scans(), rows_max, bytes_max)]
-        assert pa.concat_batches(batches)["x"].to_pylist() == sorted([*range(1000)] * 4)
-        assert max(map(len, batches)) == 40
+def test_short_ranges_are_joined_within_bounds_and_not_long_before_they_are_wanted(thousand: TableView) -> None:
+    ranges = ranges_for(thousand, A.isin([0, 2, 4, 6, 8]))
+    whole = thousand.scan(ranges=ranges).read_all()
+    assert len(next(iter(thousand.scan(ranges=ranges, limit_each=100)))) < len(whole) == 500
+    for limit, bounds in (("batch_rows_max", 40), ("batch_bytes_max", 1000)):
+        batches = [*thousand.scan(ranges=ranges, limit_each=100, **{limit: bounds})]
+        assert pa.Table.from_batches(batches) == whole
+        assert max(map(len, batches)) < 100
+    last = thousand.scan(["a", "c"], ranges=ranges, limit_each=1, reverse=True).read_all()
+    assert last.to_pydict() == {"a": [8, 6, 4, 2, 0], "c": [9] * 5}

@@ -231,7 +231,7 @@ def test_a_row_above_the_limit_is_refused_before_anything_is_written(tmp_path: P
         table = db.create_table("t", pa.schema({"id": pa.int64(), "text": pa.string()}), key=["id"])
         with pytest.raises(UsageError, match="more than max_entry_size"):
             table.write(pa.table({"id": [1, 2], "text": ["x", "x" * 10_000]}))
-        assert table.scan().count_rows() == 1
+        assert table.scan().count_rows() == 0
 
 
 def test_after_a_failed_sync_nothing_is_acknowledged_any_more(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from marble.model.machine import Pace
 from marble.node.node import Node
 from marble.node.options import NodeOptions
 from marble.node.pending_requests import PendingRequests
+from marble.node.write_throttle import WriteThrottle
 from marble.replica.compactor import REST_TICKS, Compactor
 from marble.replica.futures import Offer, promise
 from marble.replica.jobs import CompactJob
@@ -100,7 +101,7 @@ class Lagging(TableMachine):
         return self.lag
 
 
-def test_writers_wait_while_files_lag_behind_and_are_refused_in_the_end(tmp_path: Path) -> None:
+def test_writers_are_refused_only_if_the_files_are_hopelessly_behind(tmp_path: Path) -> None:
     files, machine = SystemFiles(tmp_path), Lagging()
     options = NodeOptions("files", 1, {1: "here"}, backlog_bytes_max=1000, propose_timeout_s=5.0)
     node = Node(options, files, machine)
@@ -120,21 +121,36 @@ def test_writers_wait_while_files_lag_behind_and_are_refused_in_the_end(tmp_path
         requests.offer(offer)
         return offer
 
-    machine.lag = 1001
+    machine.lag = 10_000
+    requests.publish()
     first = offered()
     assert requests.propose(10.0), "it waits, and is to be offered again"
     assert requests.propose(14.9)
     assert not first.future.done()
     assert not requests.propose(15.0)
-    with pytest.raises(
-        UnavailableError, match="tables are written faster than their files: 1001 bytes wait, more than 1000"
-    ):
+    with pytest.raises(UnavailableError, match="the disk does not keep up: 10,000 bytes wait"):
         first.future.result(0)
     second = offered()
     assert requests.propose(20.0)
     machine.lag = 1000
+    requests.publish()
     assert not requests.propose(21.0)
     assert not second.future.done()
+
+
+@pytest.mark.parametrize(("backlog_mib", "mib_per_s"), [(512, 256), (1024, 64), (1536, 16)])
+def test_the_admitted_rate_halves_with_each_quarter_of_the_backlog(backlog_mib: int, mib_per_s: int) -> None:
+    throttle, admitted = WriteThrottle(1 << 30), 0
+    for group in (1, 2):
+        throttle.note(group, backlog_mib << 19)
+    for tick in range(1000):
+        while throttle.credit(tick / 10) > 0:
+            throttle.admit(1 << 20)
+            admitted += 1
+    assert admitted / 100 == pytest.approx(mib_per_s, rel=0.01)
+    throttle.note(1, 0)
+    throttle.note(2, 0)
+    assert throttle.credit(100) == float("inf")
 
 
 class Failing(TableMachine):

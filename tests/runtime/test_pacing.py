@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from marble.errors import UnavailableError
-from marble.runtime.pacing import LOOK_BYTES, UNBRIDLED, UNHURRIED, Pacer
+from marble.runtime.pacing import UNBRIDLED, UNHURRIED, Pacer
 
 
 @pytest.mark.parametrize(
@@ -38,9 +38,3 @@ def test_a_node_that_stops_ends_the_waiting() -> None:
 
 def test_nobody_waits_when_much_waits_to_be_written() -> None:
     Pacer(1, lambda: 1.0, threading.Event())(1 << 40)
-
-
-def test_small_files_of_many_groups_share_a_look_at_what_waits() -> None:
-    pressures = [1.0, 0.0]
-    pacer = Pacer(1000, pressures.pop, threading.Event())
-    assert [pacer.pause_s(LOOK_BYTES // 4) > 0 for _ in range(8)] == [True] * 4 + [False] * 4

@@ -9,6 +9,7 @@
 #include <optional>
 #include <span>
 #include <tuple>
+#include <type_traits>
 #include <unordered_map>
 #include <vector>
 
@@ -65,8 +66,25 @@ class ColumnMerge {
       case MergeOperator::kCount: return Sum(/*counts=*/true);
       case MergeOperator::kMin: return Extreme(/*least=*/true);
       case MergeOperator::kMax: return Extreme(/*least=*/false);
+      case MergeOperator::kBitOr: return BitOr();
+      case MergeOperator::kKeepFirst:
+      case MergeOperator::kKeepLargest:
+      case MergeOperator::kKeepSmallest: break;  // See `KeptRows`.
     }
     return Unsupported();
+  }
+
+  // The version of each key that an operator on this column keeps as a whole. Of equal values the later wins, and null loses to any.
+  std::vector<FoundRow> KeptRows(MergeOperator how) const {
+    const auto firsts = Picked([](FoundRow, FoundRow) { return false; });
+    if (how == MergeOperator::kKeepFirst) return firsts;
+    return ForOrdered(*type_, firsts, [&](auto read) {
+      const auto value = [&](FoundRow each) { return read(each.view(column_), each.row); };
+      return Picked([&](FoundRow each, FoundRow best) {
+        if (!each.IsValid(column_) || !best.IsValid(column_)) return !best.IsValid(column_);
+        return !(how == MergeOperator::kKeepLargest ? value(each) < value(best) : value(best) < value(each));
+      });
+    });
   }
 
  private:
@@ -77,7 +95,7 @@ class ColumnMerge {
 
   // Takes one version of each key: the first, or the latest that `replaces` the best before it.
   template <typename Replaces>
-  Column Pick(Replaces replaces) const {
+  std::vector<FoundRow> Picked(Replaces replaces) const {
     std::vector<FoundRow> picked(versions_.size());
     for (size_t group = 0; group < picked.size(); ++group) {
       picked[group] = versions_[group].front();
@@ -85,7 +103,11 @@ class ColumnMerge {
         if (replaces(each, picked[group])) picked[group] = each;
       }
     }
-    return GatherColumn(PlanOf(picked), static_cast<int>(column_), type_, /*share=*/false);
+    return picked;
+  }
+  template <typename Replaces>
+  Column Pick(Replaces replaces) const {
+    return GatherColumn(PlanOf(Picked(replaces)), static_cast<int>(column_), type_, /*share=*/false);
   }
   // The same, ignoring nulls.
   template <typename Replaces>
@@ -113,6 +135,21 @@ class ColumnMerge {
       });
     });
     return sums.ok() && *sums == nullptr ? Refuse("sum_overflow") : sums;
+  }
+
+  Column BitOr() const {
+    return ForNumbers(*type_, Unsupported(), [&]<typename Number>(Number) -> Column {
+      if constexpr (std::is_integral_v<Number>) {
+        return ComputeColumn<Number>(type_, std::ssize(versions_), [&](size_t group, std::optional<Number>* bits) {
+          for (const FoundRow each : versions_[group]) {
+            if (each.IsValid(column_)) *bits = static_cast<Number>(bits->value_or(0) | NumberAt<Number>(each.view(column_), each.row));
+          }
+          return true;
+        });
+      } else {
+        return Unsupported();
+      }
+    });
   }
 
   Column Extreme(bool least) const {
@@ -199,8 +236,13 @@ inline arrow::Result<std::shared_ptr<arrow::RecordBatch>> MergeRows(const PlainT
   const Source source = SourceOf(written);
   const RowVersions versions(groups, stored, source);
   arrow::ArrayDataVector columns(table.operators.size());
+  std::optional<RowPlan> kept;
   for (size_t i = 0; i < columns.size(); ++i) {
-    auto column = ColumnMerge(versions, i, context).By(table.operators[i]);
+    if (table.operators[i] >= MergeOperator::kKeepFirst) kept = PlanOf(ColumnMerge(versions, i, context).KeptRows(table.operators[i]));
+  }
+  for (size_t i = 0; i < columns.size(); ++i) {
+    auto column = kept ? GatherColumn(*kept, static_cast<int>(i), source.columns[i]->type, /*share=*/false)
+                       : ColumnMerge(versions, i, context).By(table.operators[i]);
     if (column.status().IsCapacityError()) return context->Refuse({"merge_too_large"});
     ARROW_ASSIGN_OR_RAISE(columns[i], std::move(column));
   }

@@ -18,6 +18,13 @@ cdef extern from "lsm/scan_parts.hpp" namespace "marble" nogil:
         CStatus Next(uint64_t rows, uint64_t rest, shared_ptr[CMergeCursor]* out) noexcept
 
 
+cdef extern from "lsm/ranges_cursor.hpp" namespace "marble" nogil:
+    cdef cppclass CRangesCursor "marble::RangesCursor":
+        CRangesCursor(shared_ptr[CLsmReader] reader, CScanOptions options) except +
+        void Add(string lower, cbool has_upper, string upper) except +
+        CStatus Next(shared_ptr[CRecordBatch]* out) noexcept
+
+
 cdef int states_of(tuple snapshots, vector[shared_ptr[CState]]* out) except -1:
     for snapshot in snapshots:
         if not isinstance(snapshot, Snapshot):
@@ -62,11 +69,6 @@ cdef class Reader:
         cdef Reader other = Reader.__new__(Reader, memtables, self.files, maker=_MAKER)
         states_of(other.memtables, &states)
         raise_status(self.reader.get().WithStates(move(states), &other.reader))
-        return other
-
-    def matching(self, may_match, lower=None, upper=None):
-        cdef Reader other = Reader.__new__(Reader, self.memtables, self.files, maker=_MAKER)
-        self.look_at_zones(may_match, lower, upper, &other.reader)
         return other
 
     @property
@@ -237,6 +239,24 @@ cdef class Reader:
         raise_read_status(status)
         return scan
 
+    def scan_ranges(
+        self, list ranges not None, batch_rows_max=65536, columns=None, *, reverse=False, limit_each=None, may_match=None,
+        batch_bytes_max=None
+    ):
+        cdef CScanOptions options
+        cdef RangesScan scan = RangesScan.__new__(RangesScan, _MAKER)
+        cdef shared_ptr[CLsmReader] reader = self.reader
+        cdef bytes lower, upper
+        self.row_options(&options, batch_rows_max, columns, None, None, reverse, limit_each, ())
+        if batch_bytes_max is not None:
+            options.batch_bytes_max = batch_bytes_max
+        if may_match is not None and ranges:
+            self.look_at_zones(may_match, ranges[0][0], ranges[len(ranges) - 1][1], &reader)
+        scan.cursor = make_shared[CRangesCursor](reader, options)
+        for lower, upper in reversed(ranges) if reverse else ranges:
+            scan.cursor.get().Add(lower or b"", upper is not None, upper or b"")
+        return scan
+
     def scan_parts(self, batch_rows_max=65536, columns=None, lower=None, upper=None, *, may_match=None, dictionaries=()):
         cdef CScanOptions options
         cdef ScanParts parts = ScanParts.__new__(ScanParts, _MAKER)
@@ -303,6 +323,28 @@ cdef class VersionScan(_Cursor):
         cdef CScanBatch batch
         self.read(&batch)
         return wrap_batch(batch.rows), wrap_array(batch.indexes), wrap_array(batch.deleted)
+
+
+@cython.final
+cdef class RangesScan:
+    cdef shared_ptr[CRangesCursor] cursor
+
+    def __cinit__(self, maker=None):
+        if maker is not _MAKER:
+            raise TypeError("a RangesScan comes from a Reader")
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        cdef shared_ptr[CRecordBatch] rows
+        cdef CStatus status
+        with nogil:
+            status = self.cursor.get().Next(&rows)
+        raise_read_status(status)
+        if rows.get() == NULL:
+            raise StopIteration
+        return wrap_batch(rows)
 
 
 @cython.final

@@ -54,7 +54,7 @@ inline int64_t CountColumns(const std::vector<std::shared_ptr<arrow::ArrayData>>
 inline int64_t OverheadMax(const arrow::RecordBatch& rows) { return 4096 + 512 * CountColumns(rows.column_data()); }
 
 // Behind kNone in the order of MERGE_OPERATORS.
-enum class MergeOperator : uint8_t { kNone, kSum, kMin, kMax, kCount, kAppend, kLast };
+enum class MergeOperator : uint8_t { kNone, kSum, kMin, kMax, kCount, kAppend, kLast, kBitOr, kKeepFirst, kKeepLargest, kKeepSmallest };
 
 // Whether a column that counts rows is given a number other than 0 or 1, which merging would discard.
 inline bool HasCounts(const arrow::ArrayData& column) {

@@ -15,7 +15,7 @@ no key at all, is no bound, no limit, the present state. ``ranges`` are more suc
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Final
 
 import pyarrow as pa
@@ -30,8 +30,9 @@ from marble.transport.wire.tables import TICKET_BYTES_MAX
 BOUND_BYTES_MAX: Final = 256 * 1024
 """Of one end of a range of keys."""
 
-RANGES_MAX: Final = 256
-"""Of keys in one ticket. To begin the scans of so many takes a node some milliseconds."""
+RANGES_MAX: Final = 32_768
+RANGES_BYTES_MAX: Final = TICKET_BYTES_MAX // 2
+"""Of the ranges of keys in one ticket, and of their bounds."""
 
 type _Bound = Annotated[bytes, Meta(max_length=BOUND_BYTES_MAX)] | None
 type _Ranges = tuple[tuple[_Bound, _Bound], ...]
@@ -55,6 +56,7 @@ class _Ticket(Message):
     moment: Unsigned | None = None
     ranges: _Ranges | None = None
     entries: _Entries | None = None
+    limit_each: Unsigned | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -73,7 +75,7 @@ def encode_ticket(table: str, request: ScanRequest | None = None) -> bytes:
     UsageError
         If a bound of the keys is too long.
     """
-    request = request or ScanRequest()
+    request = _fitting(request or ScanRequest())
     entries = None if request.entries is None else _Entries(request.entries.index, request.entries.ranges)
     bounds = itertools.chain((request.lower, request.upper), *request.ranges, *(entries.ranges if entries else ()))
     if any(bound and len(bound) > BOUND_BYTES_MAX for bound in bounds):
@@ -91,8 +93,20 @@ def encode_ticket(table: str, request: ScanRequest | None = None) -> bytes:
             moment=request.moment,
             ranges=request.ranges or None,
             entries=entries,
+            limit_each=request.limit_each,
         )
     )
+
+
+def _fitting(request: ScanRequest) -> ScanRequest:
+    """`request`, with neighboring ranges joined until a ticket holds them."""
+    ranges = request.ranges
+    while (
+        len(ranges) > RANGES_MAX
+        or sum(len(lower) + len(upper or b"") for lower, upper in ranges[1:]) > RANGES_BYTES_MAX
+    ):
+        ranges = tuple((pair[0][0], pair[-1][1]) for pair in itertools.batched(ranges, 2, strict=False))
+    return request if ranges is request.ranges else replace(request, ranges=ranges, limit_each=None)
 
 
 def decode_ticket(data: bytes | pa.Buffer) -> Ticket:
@@ -122,6 +136,7 @@ def decode_ticket(data: bytes | pa.Buffer) -> Ticket:
             moment=asked.moment,
             entries=None if asked.entries is None else EntryRanges(asked.entries.index, _ranges(asked.entries.ranges)),
             ranges=() if asked.ranges is None else _key_ranges(asked.ranges),
+            limit_each=asked.limit_each,
         ),
     )
 
