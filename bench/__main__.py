@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from suite import batches, features, interfaces, transactions
+from suite import batches, features, interfaces, plots, transactions
 from suite.harness import Bench, Row, table_of
 
 GROUPS = {
@@ -37,6 +37,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=0.1, help="the least of one round")
     parser.add_argument("--directory", help="on the disk to measure; default: the temporary directory")
     parser.add_argument("--json", type=Path, help="also write the rows to this file")
+    parser.add_argument("--plots", type=Path, metavar="DIRECTORY", help="also draw each group, as GROUP.svg")
     options = parser.parse_args()
     rows: list[Row] = []
     for name in options.groups or GROUPS:
@@ -45,6 +46,8 @@ def main() -> None:
             with bench.stack:
                 GROUPS[name](bench)
         rows += bench.rows
+        if options.plots and bench.rows:
+            plots.draw(bench.rows, options.plots / f"{name}.svg")
         print(f"{name}: {len(bench.rows)} rows", file=sys.stderr)
     print(table_of(rows))
     if options.json:

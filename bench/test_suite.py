@@ -16,8 +16,11 @@ GROUPS = "embedded client worker outside features partitions transactions serial
 @pytest.mark.parametrize("group", GROUPS.split())
 def test_a_group_prints_its_rows_worst_first(group: str, tmp_path: Path) -> None:
     command = [sys.executable, Path(__file__).parent, group, "--scale=0.01", "--rounds=1", "--seconds=0.001"]
-    done = subprocess.run([*command, f"--json={tmp_path}/rows"], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [*command, f"--json={tmp_path}/rows", f"--plots={tmp_path}"], capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
     ratios = [float(line.split("|")[1].replace(",", "")) for line in done.stdout.splitlines()[2:]]
     assert ratios == sorted(ratios, reverse=True)
     assert len(ratios) == len(json.loads((tmp_path / "rows").read_text())) > 1
+    assert done.stdout.splitlines()[2].split("|")[3].strip() in (tmp_path / f"{group}.svg").read_text()

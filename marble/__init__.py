@@ -7,7 +7,7 @@ A write is a ``RecordBatch``; Raft orders it, a majority makes it durable, every
 Its packages from top to bottom. Imports only run downwards, and never within a line (``tests/test_layering.py``)::
 
     commands                           the command `marble`
-    aio                                asyncio
+    aio kafka                          asyncio; a Kafka source
     server testing                     a node behind a port; the simulator
     node                               a running node in this process
     backup                             checkpoints, repositories, restore, verify
@@ -49,6 +49,7 @@ from marble.errors import (
 
 if _TYPE_CHECKING:
     from marble import aio as aio
+    from marble import kafka as kafka
     from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig, TlsConfig, TokensConfig
     from marble.database import Changes, Database, Lease, Scan, Table, Transaction
     from marble.model.keeping import largest, smallest

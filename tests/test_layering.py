@@ -27,7 +27,7 @@ ROOMS = (
     "backup",
     "node",
     "server testing",
-    "aio",
+    "aio kafka",
     "commands",
 )
 """From bottom to top. What stands in one line does not know each other, but for the shared words at the bottom."""

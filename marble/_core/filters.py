@@ -6,12 +6,33 @@ A filter is a `pyarrow.compute.Expression`; `marble.database.check_scan` says wh
 from __future__ import annotations
 
 from collections.abc import Sequence
+from weakref import WeakValueDictionary
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from marble._core.rows import RowFilter, columns_in
 from marble.model.batches import Batches
+
+
+class CompiledFilter:
+    """Leaves `columns` of the rows of `schema` that pass `filter`. Any number of threads may apply it."""
+
+    def __init__(self, filter: pc.Expression, schema: pa.Schema, columns: list[str]) -> None:  # noqa: A002
+        self.apply = RowFilter(filter, schema, columns).apply
+        self.shape = schema, columns
+        self._filter = filter  # No other filter can get its id meanwhile.
+
+
+_in_use: WeakValueDictionary[int, CompiledFilter] = WeakValueDictionary()
+
+
+def compiled(filter: pc.Expression, schema: pa.Schema, columns: list[str]) -> CompiledFilter:  # noqa: A002
+    """The partitions of a scan share it, since the hash table of a long ``isin`` takes some 60 bytes for each value."""
+    found = _in_use.get(id(filter))
+    if found is None or found.shape != (schema, columns):
+        found = _in_use[id(filter)] = CompiledFilter(filter, schema, columns)
+    return found
 
 
 def filter_batches(
@@ -31,7 +52,7 @@ def filter_batches(
         Rows for which it is false or null are left out.
     """
     names = source.schema.names if columns is None else list(columns)
-    passes = RowFilter(filter, source.schema, names)
+    passes = compiled(filter, source.schema, names)
     kept = (rows for rows in map(passes.apply, source) if rows.num_rows)
     return Batches(pa.schema([source.schema.field(name) for name in names]), kept)
 

@@ -281,7 +281,7 @@ class Table:
         limit: int | None = None,
         consistency: Consistency = "linearizable",
         validate: bool = True,
-    ) -> pa.Table:
+    ) -> pa.RecordBatch:
         """The rows under each of many key prefixes; see `marble.database.Table.scan_many`."""
         scan = functools.partial(
             (self._in_block() or self._plain).scan_many,

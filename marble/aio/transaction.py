@@ -79,7 +79,7 @@ class Transaction(AsyncOnly):
         reverse: bool = False,
         limit: int | None = None,
         validate: bool = True,
-    ) -> pa.Table:
+    ) -> pa.RecordBatch:
         """The rows under each of many key prefixes, as `Table.scan_many` gives them inside the block."""
         found = self._table(table)
         return await found.scan_many(

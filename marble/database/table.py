@@ -927,7 +927,7 @@ class Table:
         limit: int | None = None,
         consistency: Consistency = "linearizable",
         validate: bool = True,
-    ) -> pa.Table:
+    ) -> pa.RecordBatch:
         """The rows under each of many key prefixes, all of one snapshot.
 
         ::
@@ -948,7 +948,7 @@ class Table:
 
         Returns
         -------
-        pyarrow.Table
+        pyarrow.RecordBatch
             The rows of one prefix after the other. The first column, ``_marble_request``, is the position of the prefix.
         """
         info, limit = self.info, check_count(limit, "limit")
@@ -962,7 +962,7 @@ class Table:
         rows = scan.to_table()
         with in_one_batch(info):
             rows = pa.concat_batches(rows.to_batches()) if rows else pa.RecordBatch.from_pylist([], rows.schema)
-            found = pa.table(answers(info, rows, ranges, reverse, limit))
+            found = answers(info, rows, ranges, reverse, limit)
         return found if columns is None else found.select([REQUEST, *columns])
 
     def dataset(

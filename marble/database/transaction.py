@@ -108,7 +108,7 @@ class Transaction:
         reverse: bool = False,
         limit: int | None = None,
         validate: bool = True,
-    ) -> pa.Table:
+    ) -> pa.RecordBatch:
         """The rows under each of many key prefixes, as `Table.scan_many` gives them inside the block."""
         found = self._table(table)._within(self._open)
         return found.scan_many(prefixes, columns, between=between, reverse=reverse, limit=limit, validate=validate)

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from marble._core.filters import CompiledFilter
 from marble._core.lsm import Reader, Snapshot
-from marble._core.rows import RowFilter
 from marble.errors import CorruptionError
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import Listed, MayMatch
@@ -67,7 +67,7 @@ class RangeScans:
     dictionaries: Sequence[str]
     may_match: MayMatch | None
     typed: Callable[[Rows], Rows]
-    passes: RowFilter | None
+    passes: CompiledFilter | None
     reverse: bool
     limit: int | None
     limit_each: int | None

@@ -16,8 +16,8 @@ from typing import Final
 
 import pyarrow as pa
 
+from marble._core.filters import CompiledFilter
 from marble._core.lsm import Scan, ScanParts
-from marble._core.rows import RowFilter
 from marble.runtime.read_ahead import READERS, ahead_within, alone_first, read_ahead
 
 SCAN_BATCH_ROWS_MAX: Final = 100_000
@@ -44,7 +44,10 @@ Rows = Iterator[pa.RecordBatch]
 
 
 def read_parts(
-    parts: ScanParts, typed: Callable[[Rows], Rows], passes: RowFilter | None, batch_rows_max: int = SCAN_BATCH_ROWS_MAX
+    parts: ScanParts,
+    typed: Callable[[Rows], Rows],
+    passes: CompiledFilter | None,
+    batch_rows_max: int = SCAN_BATCH_ROWS_MAX,
 ) -> Rows:
     """The rows of all `parts`, in key order.
 
@@ -141,7 +144,7 @@ def _read_some(batches: Iterator[pa.RecordBatch]) -> tuple[list[pa.RecordBatch],
 
 def passing(
     batches: Iterator[pa.RecordBatch],
-    filter: RowFilter,  # noqa: A002
+    filter: CompiledFilter,  # noqa: A002
     batch_rows_max: int = SCAN_BATCH_ROWS_MAX,
 ) -> Iterator[pa.RecordBatch]:
     """The rows for which `filter` is true. Who reads on behind the first many has threads filter the next ones meanwhile."""

@@ -14,9 +14,9 @@ from typing import Any, Final, Literal
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.filters import columns_read
+from marble._core.filters import columns_read, compiled
 from marble._core.lsm import Reader, Snapshot
-from marble._core.rows import KeyCodec, RowFilter, columns_in
+from marble._core.rows import KeyCodec, columns_in
 from marble.errors import CorruptionError, UsageError
 from marble.lsm.keyrange import NOTHING, KeyRange, clipped
 from marble.lsm.pushdown import living_blocks, named_keys, push_down
@@ -280,7 +280,7 @@ class TableView:
         given = schema.remove_metadata() if read == schema.names else pa.schema([schema.field(name) for name in read])
         numbered = [] if keys_found is not None or are_scattered(ranges) else self._numbered(dictionaries, read, filter)
         given = with_dictionaries(given, numbered)
-        passes = None if filter is None else RowFilter(filter, given, wanted)
+        passes = None if filter is None else compiled(filter, given, wanted)
         result = given if passes is None else pa.schema([given.field(name) for name in wanted])
         typed = partial(self._typed, schema=given)
         scans = RangeScans(

@@ -23,6 +23,7 @@ EXAMPLES = (
     ("guide/security",),
     ("guide/embedding",),
     ("guide/workers",),
+    ("guide/operators",),
     ("guide/testing",),
     ("guide/service",),
     ("design/raft",),

@@ -74,6 +74,14 @@ MERGES = [
     *(("sum", type_) for type_ in NUMBERS),
     *((operator, type_) for operator in ("min", "max") for type_ in ORDERED),
     *(("count", type_) for type_ in (pa.int64(), pa.uint64())),
+    *(("bit_or", type_) for type_ in NUMBERS if pa.types.is_integer(type_)),
+    *(
+        (keep, type_)
+        for keep in ("keep_largest", "keep_smallest")
+        for type_ in ORDERED
+        if not pa.types.is_floating(type_)
+    ),
+    ("keep_first", pa.string()),
     *(("append", type_) for type_ in LISTS),
     *(("last", type_) for type_ in (pa.float32(), pa.string(), *LISTS, *OTHERS)),
 ]

@@ -14,15 +14,14 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+import pyarrow as pa
 import pytest
-from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, Uuid
-from confluent_kafka.admin import TopicDescription
+from confluent_kafka import Consumer, Producer
 from process.test_kill import DEADLINE_S, SEED, wait_for
 
 import marble
@@ -264,118 +263,14 @@ def test_a_worker_ends_in_order_while_kafka_assigns_it_partitions() -> None:
     assert not ended.value.code
 
 
-class Topic:
-    """Partition 0 of the topic "sales", at a broker in this process."""
-
-    def __init__(self, *values: str | bytes | None) -> None:
-        self._kafka = Producer({"test.mock.num.brokers": 1})
-        cluster = self._kafka.list_topics(timeout=DEADLINE_S)
-        [broker] = cluster.brokers.values()
-        self.id, self.broker, self.end = cluster.cluster_id, f"{broker.host}:{broker.port}", len(values)
-        for value in values:
-            self._kafka.produce("sales", value, partition=0)
-        assert self._kafka.flush(DEADLINE_S) == 0
-
-    def count(self, totals: Any, consumer: type[Consumer] = Consumer) -> list[int]:
-        """Run the worker until it has read everything; the cents that it has counted."""
-        deadline, topic = time.monotonic() + DEADLINE_S, self
-
-        class Ending(consumer):
-            def consume(self, count: int, timeout: float) -> list:
-                assert time.monotonic() < deadline
-                if totals.offset(0, topic.id) == topic.end:
-                    raise SystemExit("all is read")
-                return super().consume(count, timeout=timeout)
-
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("confluent_kafka.Consumer", Ending)
-            with pytest.raises(SystemExit, match="all is read"):
-                EXAMPLE.follow_topic(totals, "sales", self.broker)
-        return totals.totals.scan(["cents"]).to_table()["cents"].to_pylist()
-
-
-def sale_of(cents: object, **more: object) -> str:
-    return json.dumps({"time": None, "city": None, "cents": cents} | more)
-
-
-@pytest.fixture
-def totals() -> Iterator[Any]:
-    with marble.open(":memory:") as db:
-        yield EXAMPLE.Totals(db)
-
-
-def test_a_worker_counts_nothing_again_that_kafka_has_lost_the_end_of(totals: Any) -> None:
-    topic = Topic(sale_of(1))
-    totals.add(0, 0, 100, [], topic_id=topic.id)
-    with pytest.raises(SystemExit, match="has lost messages of partition 0"):
-        EXAMPLE.follow_topic(totals, "sales", topic.broker)
-    assert totals.offset(0, topic.id) == 100
-
-
-def test_a_worker_counts_nothing_again_that_kafka_delivers_again(totals: Any) -> None:
-    topic, assignments = Topic(*map(sale_of, (1, 10, 100))), []
-
-    class Rewinding(Consumer):
-        def assign(self, partitions: list) -> None:
-            for each in () if assignments else partitions:
-                each.offset = 0
-            assignments.append(partitions)
-            super().assign(partitions)
-
-    totals.add(0, 0, 2, [], topic_id=topic.id)
-    assert topic.count(totals, Rewinding) == [100]
-    assert len(assignments) > 1
-
-
-def test_a_worker_skips_messages_that_are_no_sales(totals: Any) -> None:
-    no_objects = [None, b"", b"\xff\xfe\xfd", "not json", "[1]", "7", "null", "{}", "[" * 100_000]
-    wrong = [*map(sale_of, ("5", 1.5, 2**63, [1])), *(sale_of(1, city=city) for city in (7, "\ud800", "x" * 5000))]
-    assert Topic(sale_of(1), *no_objects, *wrong, sale_of(10, sales=1000), None).count(totals) == [11]
-
-
-def test_a_worker_counts_all_of_a_topic_that_is_created_again(totals: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The mock cannot delete a topic or tell its id. The id changes here when the worker has counted 100 messages."""
-    topic, old, new = Topic(*[sale_of(1)] * 150), Uuid(0, 1), Uuid(0, 2)
-    topic.id = str(new)
-
-    class Admin:
-        def list_topics(self, topic: str, timeout: float) -> Any:
-            return SimpleNamespace(cluster_id="production")
-
-        def describe_topics(self, topics: Any, request_timeout: float) -> dict[str, Future[TopicDescription]]:
-            found: Future[TopicDescription] = Future()
-            found.set_result(TopicDescription("sales", new if totals.offset(0, str(old)) == 100 else old, False, []))
-            return {"sales": found}
-
-    class OneByOne(Consumer):
-        def consume(self, count: int, timeout: float) -> list:
-            return super().consume(1, timeout=timeout)
-
-    monkeypatch.setattr("confluent_kafka.admin.AdminClient", lambda _: Admin())
-    assert topic.count(totals, OneByOne) == [250]
-
-
-@pytest.mark.parametrize("fatal", [False, True])
-def test_only_a_fatal_error_of_kafka_ends_a_worker(totals: Any, fatal: bool) -> None:
-    errors = [SimpleNamespace(error=lambda: KafkaError(KafkaError._MAX_POLL_EXCEEDED, fatal=fatal))]
-
-    class Failing(Consumer):
-        def consume(self, count: int, timeout: float) -> list:
-            messages = super().consume(count, timeout=timeout)
-            return [*messages, errors.pop()] if messages and errors else messages
-
-    with pytest.raises(KafkaException) if fatal else contextlib.nullcontext():
-        assert Topic(sale_of(1), sale_of(10)).count(totals, Failing) == [11]
-    assert not errors
-
-
 def test_sales_count_by_minute_and_city_also_without_one() -> None:
     sale = {"id": "a", "time": "2026-01-01T10:30:05", "city": "Oslo", "cents": 5}
-    with marble.open(":memory:", max_entry_size=8192) as db:
-        totals = EXAMPLE.Totals(db)
-        totals.add(0, 0, 1, [*[sale] * 5000, sale | {"sales": -1}, dict.fromkeys(sale)])
-        found = totals.totals.scan(["city", "sales", "cents"]).to_table().to_pydict()
-    assert found == {"city": ["", "Oslo"], "sales": [1, 4999], "cents": [0, 24_995]}
+    found = EXAMPLE.summed(0, pa.Table.from_pylist([*[sale] * 5000, dict.fromkeys(sale)])).sort_by("city")
+    assert found.select(["city", "sales", "cents"]).to_pydict() == {
+        "city": ["", "Oslo"],
+        "sales": [1, 5000],
+        "cents": [0, 25_000],
+    }
 
 
 @pytest.mark.parametrize("was_away", [False, True])
@@ -388,7 +283,7 @@ def test_a_worker_begins_with_all_sales_that_there_are(
         sales = [sale for number in range(20) for sale in make_sales(Random(number), str(number), 100)]
         table = EXAMPLE.create_sales(db, "sales")
         for number in range(table.partitions) if was_away else ():
-            EXAMPLE.Totals(db).add(number, 0, 1, sales[:3])
+            EXAMPLE.Totals(db).add(number, 0, 1, [EXAMPLE.summed(number, pa.Table.from_pylist(sales[:3]))], False)
         for start in range(0, len(sales), 100):
             table.write(sales[start : start + 100])
         for number in range(table.partitions):

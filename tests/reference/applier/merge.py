@@ -84,11 +84,29 @@ def _merged(info: TableInfo, there: pa.RecordBatch, written: pa.RecordBatch) -> 
         groups = groups.take(pc.sort_indices(pc.list_element(groups, 0)))  # Of many Arrow keeps no order.
         ordered = take_rows(rows, groups.flatten())
         ends = np.cumsum(groups.value_lengths().to_numpy(zero_copy_only=False), dtype=np.int64)
+    for name, operator in operators.items():
+        if operator.startswith("keep_"):
+            kept = take_rows(ordered, _kept(operator, ordered.column(name), ends))
+            return pa.RecordBatch.from_arrays(kept.columns, schema=info.schema)
     merged = []
     for field, column in zip(info.schema, ordered.columns, strict=True):
         where = f"table {info.name!r}, column {field.name!r}"
         merged.append(_merge_column(operators.get(field.name, ""), column, ends, where))
     return pa.RecordBatch.from_arrays(merged, schema=info.schema)
+
+
+def _kept(operator: str, column: pa.Array, ends: _Places) -> pa.Int64Array:
+    """The place of the row that each group keeps."""
+    if operator == "keep_first":
+        return pa.array(_starts(ends))
+    values = (
+        column.view(pa.int64()) if pt.is_timestamp(column.type) or pt.is_duration(column.type) else column
+    ).to_pylist()
+    best, places = max if operator == "keep_largest" else min, []
+    for start, end in zip(_starts(ends), ends, strict=True):
+        valid = [at for at in reversed(range(start, end)) if values[at] is not None]
+        places.append(best(valid, key=values.__getitem__, default=end - 1))
+    return pa.array(places, pa.int64())
 
 
 def _grouped(keys: pa.RecordBatch, aggregations: Sequence[tuple[str, str]]) -> pa.Table:
@@ -116,6 +134,9 @@ def _merge_column(operator: str, column: pa.Array, ends: _Places, where: str) ->
         return _append(column, ends, where)
     if operator in ("min", "max"):
         return _extreme(operator, column, ends)
+    if operator == "bit_or":
+        bits = np.bitwise_or.reduceat(column.fill_null(0).to_numpy(), _starts(ends))
+        return pa.array(bits, mask=_last_valid(column, ends).is_null().to_numpy(zero_copy_only=False))
     return _sum(column, ends, where)
 
 
