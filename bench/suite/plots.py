@@ -21,7 +21,9 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     axes.hlines(
         places, [min(row.ratios) for row in rows], [max(row.ratios) for row in rows], color="black", linewidth=1
     )
-    axes.set_yticks(places, [f"{row.operation} / {row.other}" for row in rows], fontsize=9)
+    repeats = len({row.operation for row in rows}) < len(rows)
+    labels = [f"{row.operation}{f' ({row.interface})' * repeats} / {row.other}" for row in rows]
+    axes.set_yticks(places, labels, fontsize=9)
     axes.axvline(1, color="black", linewidth=0.8)
     axes.xaxis.set_major_formatter("{x:g}")
     axes.tick_params(axis="x", which="minor", labelbottom=False)

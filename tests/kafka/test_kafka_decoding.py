@@ -1,5 +1,7 @@
 """A message gives the same row or error alone and among others."""
 
+from __future__ import annotations
+
 import json
 import random
 

@@ -1,5 +1,7 @@
 """`marble.kafka.Source` against librdkafka's mock cluster. Workers that are killed are in ``tests/process/test_worker.py``."""
 
+from __future__ import annotations
+
 import contextlib
 import json
 from concurrent.futures import Future
