@@ -149,13 +149,13 @@ def test_rows_that_share_a_key_are_told(capfd: pytest.CaptureFixture[str], tmp_p
 
 
 def test_rows_merge_where_a_second_load_changes_nothing(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    (tmp_path / "a.csv").write_text("id,min,max,last\n1,5,5,5\n1,2,9,7\n1,3,3,\n")
-    merge = {name: name for name in load.REPEATABLE}
+    (tmp_path / "a.csv").write_text("id,min,max,last,bit_or\n1,5,5,5,1\n1,2,9,7,4\n1,3,3,,1\n")
+    merge = {name: name for name in ("min", "max", "last", "bit_or")}
     with marble.open(tmp_path / "db") as db:
         db.create_table("t", pa.schema([(name, pa.int64()) for name in ("id", *merge)]), key=["id"], merge=merge)
     for _ in range(2):
         assert run(capfd, "load", tmp_path / "db", "t", tmp_path / "a.csv")[0] == 0
-        assert rows(tmp_path / "db") == [{"id": 1, "min": 2, "max": 9, "last": 7}]
+        assert rows(tmp_path / "db") == [{"id": 1, "min": 2, "max": 9, "last": 7, "bit_or": 5}]
 
 
 def test_what_is_refused(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:

@@ -47,8 +47,8 @@ def creations(options: TableOptions, *names: str, schema: pa.Schema = SCHEMA) ->
 
 
 def bits(rows: pa.RecordBatch) -> list[list[object]]:
-    """Floats as the integers that lie there: NaN is not only NaN."""
-    numbers = {pa.float32(): pa.int32(), pa.float64(): pa.int64()}
+    """Floats and dates as the integers that lie there: NaN is not only NaN, and Python lacks most dates."""
+    numbers = {pa.float32(): pa.int32(), pa.float64(): pa.int64(), pa.date32(): pa.int32()}
     return [column.view(numbers.get(column.type, column.type)).to_pylist() for column in rows.columns]
 
 
