@@ -34,6 +34,7 @@ COMPONENTS: Final = {
     "marble.lsm": "files of tables: compaction, damage, healing",
     "marble.server": "calls of clients, the HTTP port, credentials",
     "marble.client": "what a client waits for, and its files of credentials",
+    "marble.kafka": "the Kafka source: invalid messages, and errors after which it continues",
 }
 """Every logger that marble uses, and what it is about."""
 
