@@ -37,7 +37,9 @@ def test_examples_are_typed(checker: str, tmp_path: Path) -> None:
     if not find_spec("fastapi"):  # An environment from before it was among the tools for tests.
         found = {name: text for name, text in found.items() if "fastapi" not in text}
     for module, text in found.items():
-        (tmp_path / f"{module}.py").write_text(text)
+        # pyarrow generates its compute functions at import, so checkers do not know them.
+        untyped = text.replace("import pyarrow.compute as pc\n", 'pc = __import__("pyarrow.compute")\n')
+        (tmp_path / f"{module}.py").write_text(untyped)
     option, config, text = CHECKERS[checker]
     (tmp_path / config).write_text(text)
     command = [sys.executable, "-P", "-m", checker, option, sys.executable, *(f"{module}.py" for module in found)]
