@@ -8,7 +8,7 @@ import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import pyarrow as pa
 
@@ -25,6 +25,8 @@ from marble.database.workspace import Workspace
 from marble.errors import ConditionError
 from marble.model.keeping import Keep
 from marble.model.partitioning import Ranges
+
+T = TypeVar("T")  # pdoc cannot resolve a method's own type parameter.
 
 
 class Database:
@@ -114,9 +116,7 @@ class Database:
         """A serializable transaction, for ``async with``. See `marble.database.Database.transaction`."""
         return Transaction(self._plain, self._calls, wait=wait)
 
-    async def transact[T](
-        self, function: Callable[[Transaction], Awaitable[T]], *, timeout_s: float | None = None
-    ) -> T:
+    async def transact(self, function: Callable[[Transaction], Awaitable[T]], *, timeout_s: float | None = None) -> T:
         """Await `function` in a transaction, again after each conflict; see `marble.database.Database.transact`."""
         router = self._plain._router
         if self._plain._pipelines.last() is not None:

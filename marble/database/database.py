@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, Literal, TypeVar, cast
 
 import pyarrow as pa
 
@@ -51,6 +51,8 @@ FOUND_PATIENCE_S: Final = 2.0
 
 TABLES_KEPT_MAX: Final = 1024
 """Of so many a `Table` is kept ready."""
+
+T = TypeVar("T")  # pdoc cannot resolve a method's own type parameter.
 
 
 class Database:
@@ -403,7 +405,7 @@ class Database:
         """
         return Transaction(self._router, self.table, self._sql, self._pipelines, wait=wait)
 
-    def transact[T](self, function: Callable[[Transaction], T], *, timeout_s: float | None = None) -> T:
+    def transact(self, function: Callable[[Transaction], T], *, timeout_s: float | None = None) -> T:
         """Call `function` in a transaction, again after each conflict, and return its result once that has committed.
 
         ::
