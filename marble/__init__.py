@@ -51,9 +51,9 @@ if _TYPE_CHECKING:
     from marble import aio as aio
     from marble import kafka as kafka
     from marble.config import RaftClusterConfig, SecurityConfig, SqlConfig, TlsConfig, TokensConfig
-    from marble.database import Changes, Database, Lease, Scan, Table, Transaction
+    from marble.database import Changes, Consumer, ConsumerBatch, Database, Lease, Scan, Table, Transaction
     from marble.model.keeping import largest, smallest
-    from marble.model.partitioning import ranges
+    from marble.model.partitioning import explicit, ranges
     from marble.node.connecting import connect
     from marble.node.local import open  # noqa: A004
     from marble.runtime.logs import initialize_logging
@@ -64,9 +64,18 @@ if _TYPE_CHECKING:
 else:
     _HOMES = {
         "marble.config": ("RaftClusterConfig", "SecurityConfig", "SqlConfig", "TlsConfig", "TokensConfig"),
-        "marble.database": ("Changes", "Database", "Lease", "Scan", "Table", "Transaction"),
+        "marble.database": (
+            "Changes",
+            "Consumer",
+            "ConsumerBatch",
+            "Database",
+            "Lease",
+            "Scan",
+            "Table",
+            "Transaction",
+        ),
         "marble.model.keeping": ("largest", "smallest"),
-        "marble.model.partitioning": ("ranges",),
+        "marble.model.partitioning": ("explicit", "ranges"),
         "marble.node.connecting": ("connect",),
         "marble.node.local": ("open",),
         "marble.runtime.logs": ("initialize_logging",),
@@ -101,6 +110,8 @@ __all__ = [
     "ChangeKind",
     "Changes",
     "ConditionError",
+    "Consumer",
+    "ConsumerBatch",
     "CorruptionError",
     "Database",
     "ForbiddenError",
@@ -129,6 +140,7 @@ __all__ = [
     "connect",
     "create_arrow_flight_transport",
     "create_raft_server",
+    "explicit",
     "initialize_logging",
     "largest",
     "open",

@@ -95,7 +95,7 @@ class EntryKind(enum.IntEnum):
     ALTER_TO_FLOATS = 26
     """As ALTER_PARTITIONED, of any table, where columns of integers become ones of floats."""
     ADJUSTMENT = 27
-    """As CONDITIONAL, or without conditions, which may set bounds to values here; its changes may be ADD, too."""
+    """As CONDITIONAL, or without conditions, which may set bounds to values here; its changes may be ADD, UPDATE or WATERMARK, too."""
     INDEX_TABLE = 28
     """Adds an index to ``table``, or drops one."""
     CREATE_KEEPING = 29
@@ -106,10 +106,16 @@ class EntryKind(enum.IntEnum):
     """A step of an ALTER_TO_FLOATS to which all partitions must agree: see `marble.model.whole_numbers`."""
     JOINT = 32
     """A step of a transaction whose rows are in several groups: see `marble.model.joint_changes`."""
+    EXPIRE = 33
+    """Deletes from ``table`` those of the keys in the payload whose rows have expired. Leaders propose it: see `marble.lsm.expiry`."""
     ADD = 71
     """No entry, and numbered behind `marble.model.conditions.ConditionKind`: a part of an ADJUSTMENT that adds to numbers of one row."""
     STEP = 72
     """No entry either: the first part of a JOINT, which says what it does."""
+    UPDATE = 74
+    """A part of an ADJUSTMENT or JOINT that sets some columns of rows."""
+    WATERMARK = 75
+    """Such a part that advances a table's watermark."""
 
 
 CREATIONS: Final = frozenset({EntryKind.CREATE_TABLE, EntryKind.CREATE_PARTITIONED, EntryKind.CREATE_RANGED})

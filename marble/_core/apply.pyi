@@ -68,11 +68,13 @@ class TableWriter:
     """The applier's side of one table. For the applying thread, except for `set_layers` and reading `memory_bytes`."""
 
     memory_bytes: int
+    watermark_us: int
+    """The highest watermark so far, in microseconds since 1970."""
     def define(
         self,
         table: PlainTable,
         origin: int,
-        nullable_schema: pa.Schema,
+        defaults: pa.RecordBatch,
         *,
         readable: tuple[bytes, bytes | None] | None,
         integer_limits: Sequence[tuple[int, int]],
@@ -82,6 +84,8 @@ class TableWriter:
 
         Parameters
         ----------
+        defaults
+            One row of `TableInfo.lookup_schema`: what an update gives the other columns of a new row.
         readable
             The keys that conditions may read; None: all.
         integer_limits
@@ -147,10 +151,10 @@ class Publication:
         """The applied index, and the log's time there."""
     def since(
         self, known: int
-    ) -> tuple[int, int, int, list[tuple[int, list[Snapshot]]], list[PreparedTransaction] | None]:
+    ) -> tuple[int, int, int, list[tuple[int, list[Snapshot], int]], list[PreparedTransaction] | None]:
         """The applied index, the time, the number of sessions, and the tables that have changed after index `known`.
 
-        Each table has its id, and snapshots of its memtable and then of each secondary index.
+        Each table has its id, snapshots of its memtable and then of each secondary index, and its watermark.
         The last item is all prepared transactions, or None if they have not changed.
         """
     def forget(self) -> None:

@@ -33,6 +33,7 @@ def checked_table(table: TableInfo, present: TableInfo | None = None) -> PlainTa
         operators=[numbers.get(name, 0) for name in table.schema.names] if numbers else (),
         lacking=_lacking(table),
         rows_max=None if present is None else filled_rows_max(table, present),
+        appends=table.options.append_only,
     )
 
 
@@ -42,23 +43,22 @@ def checked_keys(table: TableInfo) -> PlainTable:
 
 
 def is_as_given(table: TableInfo) -> bool:
-    """Whether its rows are written as they are: neither merged nor stamped."""
-    return not (table.options.merge or table.options.ttl_stamped)
+    """Whether its rows are written as they are: neither merged, stamped nor numbered."""
+    return not (table.options.accumulates or table.options.ttl_stamped)
 
 
-def _expiry(table: TableInfo) -> tuple[int, int, int, bool] | None:
+def _expiry(table: TableInfo) -> tuple[int, int, int, bool, bool] | None:
     options = table.options
     if options.ttl_column is None:
         return None
     place = table.schema.get_field_index(options.ttl_column)
-    return place, options.ttl_us, unit_ns(table.schema.field(place).type), options.ttl_stamped
+    return place, options.ttl_us, unit_ns(table.schema.field(place).type), options.ttl_stamped, options.ttl_watermark
 
 
 def _lacking(table: TableInfo) -> pa.RecordBatch | None:
     if is_as_given(table):
         return None
-    name = table.key[0]
-    return fill(pa.record_batch({name: pa.nulls(1)}), table.schema, table.options).drop_columns([name])
+    return fill(pa.record_batch({"": pa.nulls(1)}), table.schema, table.options).drop_columns([""])
 
 
 def _taken(table: TableInfo) -> tuple[bytes, bytes | None] | tuple[()]:

@@ -43,7 +43,7 @@ cdef extern from "rows/plain_table.hpp" namespace "marble" nogil:
     cdef cppclass CExpiry "marble::Expiry":
         int column
         int64_t ttl_us, unit_ns
-        cbool stamped
+        cbool stamped, by_watermark
     cdef enum class MergeOperator(uint8_t):
         kNone
     cdef cppclass CPlainTable "marble::PlainTable":
@@ -57,6 +57,7 @@ cdef extern from "rows/plain_table.hpp" namespace "marble" nogil:
         vector[MergeOperator] operators
         shared_ptr[CRecordBatch] lacking
         int64_t rows_max
+        cbool appends
         cbool Fits(const CRecordBatch& rows)
 
 

@@ -289,14 +289,16 @@ class PlainTable:
     Parameters
     ----------
     expiry
-        Where rows have a time to live: the place of its column, its microseconds, the nanoseconds of the column's unit, and whether
-        rows are stamped.
+        Where rows have a time to live: the place of its column, its microseconds, the nanoseconds of the column's unit, whether
+        rows are stamped, and whether they expire by the watermark.
     operators
         Where there are some, the merge operator of each column: its place in `MERGE_OPERATORS`, counted from 1; 0: none.
     lacking
         One row of the columns that a writer may leave out.
     rows_max
         The most rows that one write may have.
+    appends
+        Whether the table is append-only.
     """
 
     def __new__(
@@ -308,10 +310,11 @@ class PlainTable:
         upper: bytes | None = None,
         *,
         deletes: bool = False,
-        expiry: tuple[int, int, int, bool] | None = None,
+        expiry: tuple[int, int, int, bool, bool] | None = None,
         operators: Sequence[int] = (),
         lacking: pa.RecordBatch | None = None,
         rows_max: int | None = None,
+        appends: bool = False,
     ) -> Self: ...
     def writes_per_entry(self, rows: pa.RecordBatch, lengths: Sequence[int]) -> list[int]:
         """How many writes go into each entry; see ``entry_keys.hpp``. `lengths`: how many of `rows` each write has."""

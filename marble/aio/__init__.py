@@ -25,6 +25,7 @@ from typing import Any as _Any
 
 from marble import database as _database
 from marble.aio.changes import Changes, TablesChanges
+from marble.aio.consumer import Consumer, ConsumerBatch
 from marble.aio.database import Database
 from marble.aio.lease import Lease
 from marble.aio.opening import Opening, connect
@@ -63,6 +64,8 @@ _describe()
 
 __all__ = [
     "Changes",
+    "Consumer",
+    "ConsumerBatch",
     "Database",
     "Lease",
     "Opening",

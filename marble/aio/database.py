@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Literal, TypeVar
@@ -15,6 +15,7 @@ import pyarrow as pa
 from marble import database
 from marble.aio.calls import Calls, changed_elsewhere, elsewhere
 from marble.aio.changes import TablesChanges
+from marble.aio.consumer import Consumer
 from marble.aio.forgotten import awaited
 from marble.aio.lease import Lease
 from marble.aio.table import Table
@@ -24,7 +25,7 @@ from marble.database.blocks import refuse_in_block, workspace_of
 from marble.database.workspace import Workspace
 from marble.errors import ConditionError
 from marble.model.keeping import Keep
-from marble.model.partitioning import Ranges
+from marble.model.partitioning import Explicit, Ranges
 
 T = TypeVar("T")  # pdoc cannot resolve a method's own type parameter.
 
@@ -48,7 +49,7 @@ class Database:
         self,
         name: str,
         schema: pa.Schema,
-        key: Sequence[str],
+        key: Sequence[str] | None,
         *,
         exist_ok: bool = False,
         merge: Mapping[str, str] | None = None,
@@ -56,14 +57,17 @@ class Database:
         ttl: float | timedelta | None = None,
         ttl_column: str | None = None,
         ttl_stamped: bool = False,
+        ttl_clock: Literal["wall", "watermark"] = "wall",
         compression: str | None = None,
         replicated: bool = True,
         partitions: int | None = None,
-        partition_by: Sequence[str] | Ranges | None = None,
+        partition_by: Sequence[str] | Ranges | Explicit | None = None,
         replicas: int | None = None,
         index: Sequence[str] | Sequence[Sequence[str]] = (),
         keep_before: bool = False,
         together_with: Table | str | None = None,
+        nullable_key: bool | Sequence[str] = False,
+        queue_bytes_max: int | None = None,
     ) -> Table:
         """Create a table on all replicas; see `marble.database.Database.create_table`."""
         refuse_in_block(self._plain._router, "Database.create_table")
@@ -79,6 +83,9 @@ class Database:
                 ttl=ttl,
                 ttl_column=ttl_column,
                 ttl_stamped=ttl_stamped,
+                ttl_clock=ttl_clock,
+                nullable_key=nullable_key,
+                queue_bytes_max=queue_bytes_max,
                 compression=compression,
                 replicated=replicated,
                 partitions=partitions,
@@ -111,6 +118,23 @@ class Database:
     ) -> pa.Table:
         """Run one SQL statement over the tables; see `marble.database.Database.sql`. Cancelled while it only reads, it ends at once."""
         return await run_sql(self._plain, self._calls, workspace_of(self._plain._router), query, parameters, validate)
+
+    async def consumer(
+        self,
+        table: Table | str,
+        name: str,
+        *,
+        partitions: Collection[int] | None = None,
+        batch_rows_max: int = 10_000,
+        timeout_s: float | None = None,
+    ) -> Consumer:
+        """Read a table without a key in order, exactly once; see `marble.database.Database.consumer`."""
+        refuse_in_block(self._plain._router, "Database.consumer")
+        found = table._plain if isinstance(table, Table) else table
+        plain = await self._calls.change(
+            self._plain.consumer, found, name, partitions=partitions, batch_rows_max=batch_rows_max, timeout_s=timeout_s
+        )
+        return Consumer(plain, self._calls, self.transaction)
 
     def transaction(self, *, wait: bool = True) -> Transaction:
         """A serializable transaction, for ``async with``. See `marble.database.Database.transaction`."""

@@ -142,6 +142,12 @@ class Table:
                     raise told(failed, conditions) from None
         return await self._send_many(functools.partial(plain._write_stream, data, if_absent))
 
+    async def update(self, data: object) -> int:
+        """Set some columns of rows; see `marble.database.Table.update`."""
+        if (bound := self._in_block()) is not None:
+            return await self._collect(bound.update, awaited(data))
+        return await self._calls.change(self._plain.update, awaited(data))
+
     async def delete(self, keys: object) -> int:
         """Delete the rows with these keys; see `marble.database.Table.delete`."""
         if (bound := self._in_block()) is not None:

@@ -136,6 +136,14 @@ class Transaction(AsyncOnly):
         """Upsert rows, as `Table.write` does."""
         self._collected.write(_plain(table), awaited(data), if_absent=if_absent)
 
+    def update(self, table: Table | str, data: object) -> None:
+        """Set some columns of rows, as `Table.update` does."""
+        self._collected.update(_plain(table), awaited(data))
+
+    def advance_watermark(self, table: Table | str, time: object) -> None:
+        """Let rows expire at the commit; see `marble.database.Transaction.advance_watermark`."""
+        self._collected.advance_watermark(_plain(table), time)
+
     def add(self, table: Table | str, key: object, numbers: Mapping[str, object]) -> None:
         """Add to numbers of a row as it is by then; see `marble.database.Transaction.add`."""
         self._collected.add(_plain(table), key, numbers)

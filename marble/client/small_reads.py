@@ -25,7 +25,7 @@ from marble.errors import MarbleError
 from marble.model.alteration import names_agree
 from marble.model.batches import Batches
 from marble.model.requests import ScanRequest
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, found_rows
 from marble.model.selection import filter_rows
 from marble.router.connections import AskedKeys, Row
 from marble.runtime.deadlines import left_s, until
@@ -183,7 +183,7 @@ class SmallReads:
         if found is None or (chosen := found[0].chosen(request.columns)) is None:
             return None
         (place, rows, index), (schema, columns) = found, chosen
-        rows = filter_rows(rows.select(columns), rows.column(place.info.key[0]).is_valid())
+        rows = filter_rows(rows.select(columns), found_rows(rows, place.info))
         batches = [pa.record_batch(rows.columns, schema=schema)] if rows.num_rows else []
         return Batches(schema, batches, index, place.info.id)
 

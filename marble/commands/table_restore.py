@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import os
 import tempfile
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +27,7 @@ from marble.lsm import payload
 from marble.model.partition_tables import alteration_to
 from marble.model.partitioning import Division
 from marble.model.schema import TableInfo
+from marble.model.table_options import POSITION
 from marble.node import restoring
 from marble.node.local import replica_of
 from marble.node.local_replica import LocalReplica
@@ -174,6 +175,17 @@ def _take_steps(table: marble.Table, db: marble.Database, info: TableInfo, *step
         threads.shutdown(cancel_futures=True)
 
 
+def _renumbered(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Rows of an append-only table, at positions before any that the target's log will give."""
+    done = 0
+    for rows in batches:
+        positions = pa.repeat(0, len(rows)), pa.arange(done, done + len(rows))
+        for field, values in zip(POSITION, positions, strict=True):
+            rows = rows.set_column(rows.schema.get_field_index(field.name), field, values)
+        done += len(rows)
+        yield rows
+
+
 class _Target:
     """A table, or one of its partitions, that gets rows as they are."""
 
@@ -192,7 +204,8 @@ class _Target:
         scan = self._source.scan()
         with ThreadPoolExecutor(WAITING_MAX, "marble-restore") as threads:
             under_way: list[Future[None]] = []
-            for batch in pieces(scan.schema, iter(scan), self._bytes_max):
+            rows = _renumbered(scan) if self._info.options.append_only else iter(scan)
+            for batch in pieces(scan.schema, rows, self._bytes_max):
                 if self.given_up:
                     return
                 under_way.append(threads.submit(self._send, batch))

@@ -5,6 +5,7 @@ What carries out their calls is `marble.node.local` in this process and `marble.
 
 from marble._core.filters import columns_read, filter_batches
 from marble.database.changes import Changes, TablesChanges
+from marble.database.consumer import Consumer, ConsumerBatch
 from marble.database.database import Database
 from marble.database.lease import Lease
 from marble.database.read_arguments import Consistency, check_consistency, check_scan
@@ -14,6 +15,8 @@ from marble.database.transaction import Transaction
 __all__ = [
     "Changes",
     "Consistency",
+    "Consumer",
+    "ConsumerBatch",
     "Database",
     "Lease",
     "Scan",

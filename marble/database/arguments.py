@@ -16,13 +16,14 @@ from marble.database.frames import is_frame, of_frame, with_exact_objects
 from marble.database.python_values import array_of, by_name, without_uuid
 from marble.database.rows import column_hint, conform_column, conform_keys, conform_rows
 from marble.errors import UsageError
+from marble.lsm.payload import check_watermark
 from marble.model.additions import addend_field
 from marble.model.conditions import BOUNDS, ConditionKind, has_bounds, same_values
 from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import TableInfo, check_keys, nearest, to_batches
 from marble.model.selection import take_rows
-from marble.model.table_options import placeholders
+from marble.model.table_options import placeholders, unit_ns
 from marble.router.indexes import GroupIndexes, is_integer
 from marble.types import INDEX_MAX, EntryKind
 
@@ -197,7 +198,11 @@ def dividing_values(table: TableInfo, values: object) -> pa.RecordBatch:
     """`values`, a tuple of them or a single one, as a row of the columns by which `table` is divided into partitions."""
     by = () if table.partitioning is None else table.partitioning.by
     given = in_order(table, values, by)
-    if not by or len(given) != len(by) or None in given:
+    if (
+        not by
+        or len(given) != len(by)
+        or any(value is None and name not in table.options.nullable_key for name, value in zip(by, given, strict=True))
+    ):
         how = f"is divided by {list(by)}: give a value for each" if by else "has no partitions"
         raise UsageError(f"table {table.name!r} {how}, not {values!r:.200}")
     fields = [table.schema.field(name) for name in by]
@@ -343,8 +348,22 @@ def addition(
     return TableChange(EntryKind.ADD, table, batch)
 
 
+def watermark_us(table: TableInfo, value: object) -> int:
+    """`value`, a time as the table's TTL column takes it, in microseconds since 1970."""
+    check_watermark(table)
+    field, where = table.schema.field(table.options.ttl_column), f"table {table.name!r}: the watermark"
+    is_arrow_value = isinstance(value, pa.Scalar)
+    times = conform_column(pa.repeat(value, 1), field, where) if is_arrow_value else _column_of(table, field, [value])
+    if times.null_count:
+        raise UsageError(f"{where} is null: give a value of column {field.name!r}, which is {field.type}")
+    units: int = times.view(pa.int32() if field.type.bit_width == 32 else pa.int64())[0].as_py()
+    return max(-(2**63), min(units * unit_ns(field.type) // 1000, 2**63 - 1))
+
+
 def absence(table: TableInfo, rows: pa.RecordBatch) -> TableCondition:
     """That there is no row yet with any of the keys of `rows`, which are of `table`."""
+    if table.options.append_only:
+        raise UsageError(f"table {table.name!r} has no key that could be absent: leave out if_absent")
     return TableCondition(
         ConditionKind.ABSENT, table, batch_of_columns([rows.column(name) for name in table.key], table.key_schema)
     )

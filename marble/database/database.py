@@ -12,7 +12,6 @@ import math
 import os
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Final, Literal, TypeVar, cast
@@ -24,7 +23,9 @@ from marble.database.attempts import attempted
 from marble.database.blocks import refuse_in_block, workspace_of
 from marble.database.changes import TablesChanges
 from marble.database.changes_together import follow_together
-from marble.database.divisions import division_beside, division_of
+from marble.database.consumer import Consumer, check_consumer
+from marble.database.definitions import check_stamp, columns_and_key, nullable_columns, operators, with_ttl
+from marble.database.divisions import checked_division
 from marble.database.exit_writes import wait_at_exit
 from marble.database.history import Replay, present_name, version_for, with_history
 from marble.database.lease import Lease, LeaseKeeper
@@ -37,9 +38,10 @@ from marble.model.changes import ChangesRequest
 from marble.model.joint_changes import CATALOG_GROUP
 from marble.model.keeping import Keep
 from marble.model.metadata import metadata_of
-from marble.model.partitioning import Division, Ranges, is_divided_so
-from marble.model.schema import TableInfo, check_index, check_table, check_table_name, nearest
-from marble.model.table_options import TableOptions, check_options, unit_ns
+from marble.model.partitioning import Division, Explicit, Ranges, is_divided_so
+from marble.model.queues import CONSUMERS_KEY, CONSUMERS_SCHEMA, consumers_name
+from marble.model.schema import TableInfo, check_index, check_table_name, nearest
+from marble.model.table_options import TableOptions, check_options
 from marble.router.indexes import index_in
 from marble.router.partitions import PartitionPlace
 from marble.router.router import Router
@@ -83,7 +85,7 @@ class Database:
         self,
         name: str,
         schema: pa.Schema,
-        key: Sequence[str],
+        key: Sequence[str] | None,
         *,
         exist_ok: bool = False,
         merge: Mapping[str, str] | None = None,
@@ -91,14 +93,17 @@ class Database:
         ttl: float | timedelta | None = None,
         ttl_column: str | None = None,
         ttl_stamped: bool = False,
+        ttl_clock: Literal["wall", "watermark"] = "wall",
         compression: str | None = None,
         replicated: bool = True,
         partitions: int | None = None,
-        partition_by: Sequence[str] | Ranges | None = None,
+        partition_by: Sequence[str] | Ranges | Explicit | None = None,
         replicas: int | None = None,
         index: Sequence[str] | Sequence[Sequence[str]] = (),
         keep_before: bool = False,
         together_with: Table | str | None = None,
+        nullable_key: bool | Sequence[str] = False,
+        queue_bytes_max: int | None = None,
     ) -> Table:
         """Create a table on all replicas and return it once that is committed and durable.
 
@@ -109,7 +114,8 @@ class Database:
         schema
             The columns: a `pyarrow.Schema` or anything with ``__arrow_c_schema__``. Its metadata and that of its fields are kept.
         key
-            The columns of the primary key, in the order in which rows are sorted.
+            The columns of the primary key, in the order in which rows are sorted. None: the table is append-only, and its
+            rows are sorted by the columns ``_index`` and ``_row``, which marble adds and fills. See `consumer`.
         exist_ok
             Accept a table of the same name if its definition is the same, or was before it was altered. Names in writes through the
             returned `Table` then mean the columns of `schema`, whatever they are called now.
@@ -128,6 +134,8 @@ class Database:
         ttl_stamped
             Let `ttl_column` be the time of the entry that wrote the row, so that a row lives `ttl` after it was last written.
             Writers may leave the column out.
+        ttl_clock
+            ``"watermark"``: rows expire by event time, as `Transaction.advance_watermark` advances it, and not by the nodes' clocks.
         compression
             ``"lz4"`` or ``"zstd"`` for files that are seldom written anew. None: uncompressed, mapped as they are.
         replicated
@@ -137,6 +145,7 @@ class Database:
         partition_by
             The key columns that say in which partition a row is: rows with the same values there are together. None: the first.
             ``marble.ranges``: each partition has a range of keys, which it divides with another one when it has grown.
+            ``marble.explicit(column)``: that column holds the partition's number.
         replicas
             How many nodes hold each partition, or all if there are fewer. None: as the cluster's configuration says, usually 3.
         index
@@ -144,11 +153,16 @@ class Database:
             gets them as well.
         keep_before
             Keep the rows that changes replace or delete, for who follows the table with ``changes(before=True)``. Each write then looks up
-            what is there. Not together with `ttl`.
+            what is there.
         together_with
             A table with partitions: rows with the same values in the columns that divide them lie together then, in the same partition on
             the same nodes, and one transaction changes both. `partition_by` may be left out where only one choice of key
             columns fits, or the key begins with columns of the same names other than ``id``.
+        nullable_key
+            The key columns that may be null; True: all. Null equals null there, and sorts last.
+        queue_bytes_max
+            Makes a table without a key a queue: rows that all its consumers have read are purged. So are the oldest unread rows, once
+            a partition has more than so many bytes of them.
 
         Raises
         ------
@@ -158,24 +172,25 @@ class Database:
         """
         if not isinstance(schema, pa.Schema) and hasattr(schema, "__arrow_c_schema__"):
             schema = pa.schema(schema)
-        stored, key = check_table(name, schema, key)
-        options = check_options(
-            name,
-            stored,
-            key,
-            replace(
-                _options(name, stored, _operators(name, key, merge, keep), ttl, ttl_column, ttl_stamped, compression),
-                keep_before=bool(keep_before),
-                metadata=metadata_of(schema),
-            ),
+        beside = None if together_with is None else self._meant(together_with).whole
+        column = partition_by.column if isinstance(partition_by, Explicit) else None
+        is_keyless, (stored, key) = key is None, columns_and_key(name, schema, key, column)
+        options = TableOptions(
+            compression,
+            merge=operators(name, stored, key, merge, keep),
+            keep_before=bool(keep_before),
+            metadata=metadata_of(schema),
+            nullable_key=nullable_columns(name, key, nullable_key),
+            explicit_partitions=column is not None or bool(beside and beside.options.explicit_partitions),
+            append_only=is_keyless,
+            queue_bytes_max=queue_bytes_max or 0,
         )
-        if together_with is None:
-            division = division_of(name, key, partitions, partition_by, replicas)
-        else:
-            beside = self._meant(together_with)
-            if partition_by is None and (made := self._router.find(name)) is not None and made.lies_with(beside.whole):
-                partition_by = None if made.partitioning is None else made.partitioning.by
-            division = division_beside(name, stored, key, partition_by, beside.whole, partitions, replicas)
+        options = with_ttl(name, options, ttl, ttl_column, ttl_stamped, ttl_clock)
+        by = [partition_by.column] if isinstance(partition_by, Explicit) else partition_by
+        if by is None and beside is not None and (made := self._router.find(name)) and made.lies_with(beside):
+            by = None if made.partitioning is None else made.partitioning.by
+        division = checked_division(name, stored, key, options, by, beside, partitions, replicas)
+        check_options(name, stored, key, options)
         if division is not None and not replicated:
             raise UsageError(f"table {name!r}: a table of this process alone has no partitions")
         existing = self._router.find(name)
@@ -183,7 +198,7 @@ class Database:
             raise UsageError(f"table {name!r} exists already: open it with table(), or pass exist_ok=True")
         if existing is None:
             refuse_in_block(self._router, "Database.create_table")
-            _check_stamp(name, stored, options)
+            check_stamp(name, stored, options)
         known = TableInfo(0, name, stored, key) if existing is None else existing
         indexes = _indexes_of(with_history(self._router, known), stored, index) if index else []
         table = self._made_or_found(name, stored, key, options, division, replicated, existing)
@@ -200,6 +215,8 @@ class Database:
             declared = next((each for each in present.definitions if each.schema.equals(stored)), present)
             table._know(version_for(present, declared))
         table._replay = Replay(self._router, stored)
+        if options.queue_bytes_max:
+            self._consumers_of(table)
         return table
 
     def _made_or_found(
@@ -274,8 +291,10 @@ class Database:
         return copy.copy(kept)
 
     def tables(self) -> list[TableInfo]:
-        """All tables, in order of their names."""
-        return list(self._router.tables())
+        """All tables, in order of their names. Those with the positions of consumers belong to their own, and are left out."""
+        tables = self._router.tables()
+        positions = {consumers_name(each.name) for each in tables if each.options.append_only}
+        return [each for each in tables if each.name not in positions or not each.schema.equals(CONSUMERS_SCHEMA)]
 
     def partitions(self, name: str, *, prefer: Collection[int] | None = None) -> list[PartitionPlace]:
         """Where the partitions of table `name` are now, in order of their numbers; none if it has none.
@@ -384,9 +403,58 @@ class Database:
     def drop_table(self, name: str) -> int:
         """Drop `name` with all its rows. Returns the index at which that is committed and durable."""
         refuse_in_block(self._router, "Database.drop_table")
-        index = self._router.drop_table(self.table(name).info)
+        info = self.table(name).info
+        index = self._router.drop_table(info)
         self._kept.pop(name, None)
+        consumers = self._router.find(consumers_name(name)) if info.options.append_only else None
+        if consumers is not None and consumers.schema.equals(CONSUMERS_SCHEMA):
+            self.drop_table(consumers.name)
         return index
+
+    def consumer(
+        self,
+        table: Table | str,
+        name: str,
+        *,
+        partitions: Collection[int] | None = None,
+        batch_rows_max: int = 10_000,
+        timeout_s: float | None = None,
+    ) -> Consumer:
+        """Read a table without a key in order, exactly once. See `Consumer`.
+
+        ::
+
+            for batch in db.consumer("sales", "totals"):
+                with batch.transaction() as t:
+                    t.write("totals", batch.rows)
+
+        Parameters
+        ----------
+        name
+            Under which its position is stored. A new consumer begins with the oldest row that the table has.
+        partitions
+            Those that this process reads. None: all.
+        batch_rows_max
+            The most rows in one batch.
+        timeout_s
+            Iteration ends after so long without a row. 0: when it has caught up. None: never.
+        """
+        refuse_in_block(self._router, "Database.consumer")
+        found = self._meant(table)
+        check_consumer(found, name)
+        numbers = range(found.partitions or 1) if partitions is None else _numbers(found.info, partitions, "partitions")
+        return Consumer(self.transaction, found, self._consumers_of(found), name, numbers, batch_rows_max, timeout_s)
+
+    def _consumers_of(self, table: Table) -> Table:
+        beside = table if table.partitions else None
+        return self.create_table(
+            consumers_name(table.name),
+            CONSUMERS_SCHEMA,
+            CONSUMERS_KEY,
+            exist_ok=True,
+            replicated=not table.info.local,
+            together_with=beside,
+        )
 
     def transaction(self, *, wait: bool = True) -> Transaction:
         """A serializable transaction, which commits when its block ends. See `Transaction`.
@@ -660,14 +728,14 @@ class Database:
         self.close()
 
 
-def _numbers(table: TableInfo, numbers: Collection[int]) -> list[int]:
+def _numbers(table: TableInfo, numbers: Collection[int], argument: str = "prefer") -> list[int]:
     """`numbers` of partitions that `table` has, each once, in order."""
     if table.partitioning is None:
-        raise UsageError(f"table {table.name!r} has no partitions that a node could prefer: leave prefer out")
+        raise UsageError(f"table {table.name!r} has no partitions: leave {argument} out")
     count = table.partitioning.count
     if not isinstance(numbers, Collection) or not all(type(each) is int and 0 <= each < count for each in numbers):
         raise UsageError(
-            f"table {table.name!r}: prefer is a list of numbers of partitions, from 0 to {count - 1}, not {numbers!r:.200}"
+            f"table {table.name!r}: {argument} is a list of numbers of partitions, from 0 to {count - 1}, not {numbers!r:.200}"
         )
     return sorted({*numbers})
 
@@ -686,65 +754,3 @@ def _as_now(table: TableInfo, columns: Any, schema: pa.Schema | None = None) -> 
         return columns
     names = [present_name(table, name, schema) for name in columns]
     return None if None in names and None not in columns else names
-
-
-def _check_stamp(name: str, schema: pa.Schema, options: TableOptions) -> None:
-    """Refuse a ttl that may be over when a row is written. Replicas cannot: they have taken such tables."""
-    if (
-        options.ttl_stamped
-        and pa.types.is_date(schema.field(options.ttl_column).type)
-        and options.ttl_us * 1000 < unit_ns(pa.date32())
-    ):
-        raise UsageError(
-            f"table {name!r}: a date is stamped with its midnight, so that rows with a ttl below a day would be gone at once: make "
-            f"{options.ttl_column!r} a timestamp"
-        )
-
-
-def _operators(
-    name: str, key: Sequence[str], merge: Mapping[str, str] | None, keep: object
-) -> Mapping[str, str] | None:
-    """`keep` is stored as a merge operator."""
-    if keep is None:
-        return merge
-    if merge:
-        raise UsageError(f"table {name!r}: keep chooses whole rows, and merge combines columns: give only one of them")
-    if isinstance(keep, Keep):
-        return {keep.column: keep.operator}
-    if keep != "first":
-        raise UsageError(
-            f"table {name!r}: keep is 'first', marble.largest(column) or marble.smallest(column), not {keep!r}"
-        )
-    return {key[0]: "keep_first"}
-
-
-def _options(
-    name: str,
-    schema: pa.Schema,
-    merge: Mapping[str, str] | None,
-    ttl: float | timedelta | None,
-    ttl_column: str | None,
-    ttl_stamped: bool,
-    compression: str | None,
-) -> TableOptions:
-    """What the caller of `create_table` wants, still to be checked."""
-    try:
-        operators = dict(merge or {})
-    except TypeError, ValueError:
-        example = {schema.names[-1]: "sum"}
-        raise UsageError(f"table {name!r}: merge has operators by column, such as {example}, not {merge!r}") from None
-    for column in operators:
-        if column not in schema.names:
-            raise UsageError(f"table {name!r} has no column {column!r} to merge{nearest(str(column), schema.names)}")
-    ordered = tuple((column, operators[column]) for column in schema.names if column in operators)
-    if ttl is not None and ttl_column is None:
-        raise UsageError(f"table {name!r}: a ttl needs a ttl_column, which says since when a row lives")
-    if ttl is None:
-        if ttl_column is not None:
-            raise UsageError(f"table {name!r}: a ttl_column needs a ttl: how long rows live, in seconds")
-        return TableOptions(compression, merge=ordered)
-    try:
-        lives = ttl if isinstance(ttl, timedelta) else timedelta(seconds=ttl)
-    except TypeError, ValueError, OverflowError:
-        raise UsageError(f"table {name!r}: a ttl is a number of seconds or a timedelta, not {ttl!r}") from None
-    return TableOptions(compression, ttl_column, lives // timedelta(microseconds=1), bool(ttl_stamped), ordered)

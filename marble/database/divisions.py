@@ -1,4 +1,4 @@
-"""What the caller of `create_table` wants of partitions, from his arguments."""
+"""What the caller of `create_table` wants of partitions, from its arguments."""
 
 from __future__ import annotations
 
@@ -9,7 +9,31 @@ import pyarrow as pa
 from marble.errors import UsageError
 from marble.model.partitioning import RANGED_PARTITIONS, Division, Ranges, check_division
 from marble.model.schema import TableInfo
-from marble.model.together import columns_beside, partitioning_beside
+from marble.model.table_options import POSITION, TableOptions, check_layout, needs_explicit
+from marble.model.together import check_alike, columns_beside, partitioning_beside
+
+
+def checked_division(
+    name: str,
+    schema: pa.Schema,
+    key: Sequence[str],
+    options: TableOptions,
+    by: Sequence[str] | Ranges | None,
+    beside: TableInfo | None,
+    partitions: int | None,
+    replicas: int | None,
+) -> Division | None:
+    """How a new table is partitioned, co-located with `beside` if that is given; None: not at all."""
+    if options.append_only and (partitions is not None or beside is not None) and len(key) == len(POSITION):
+        raise needs_explicit(name)
+    if beside is None:
+        division = division_of(name, key, partitions, by, replicas)
+    else:
+        division = division_beside(name, schema, key, by, beside, partitions, replicas)
+        check_alike(name, division.by, options, beside)
+    if division is not None:
+        check_layout(name, schema, options, division.by, division.partitions, division.ranges)
+    return division
 
 
 def division_of(

@@ -24,7 +24,7 @@ from marble.lsm.view import TableView
 from marble.lsm.working_state import WorkingState
 from marble.model.joint_changes import JointStep, StepKind
 from marble.model.requests import TableChange
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, found_rows
 from marble.model.selection import filter_rows, take_rows
 from marble.types import EntryKind
 
@@ -36,10 +36,13 @@ type InPartition = Callable[[pa.RecordBatch, int], pa.BooleanArray]
 
 _COMMIT = JointStep(StepKind.MAKE)
 
+_PENDING_INDEX = 1 << 62
+"""From here on it numbers appended rows, which are to come after all stored ones."""
+
 
 def needs_stored_rows(change: TableChange) -> bool:
     """Whether what `change` leaves depends on the rows that it finds."""
-    return change.kind is EntryKind.ADD or (change.kind is EntryKind.WRITE and bool(change.table.options.merge))
+    return change.kind in payload.COLUMN_KINDS or (change.kind is EntryKind.WRITE and bool(change.table.options.merge))
 
 
 def keys_of(table: TableInfo, rows: pa.RecordBatch) -> pa.RecordBatch:
@@ -124,7 +127,7 @@ class Overlay:
         if not keys.num_rows:
             return
         rows, reads = stored(keys)
-        rows = filter_rows(rows, rows.column(self.table.key[0]).is_valid())
+        rows = filter_rows(rows, found_rows(rows, self.table))
         if rows.num_rows:
             self._tree.write(pa.RecordBatch.from_arrays(rows.columns, schema=self.table.schema), 1)
         self._keys.upsert(keys, 1)
@@ -143,7 +146,13 @@ class Overlay:
         keys = self._keys_in(change)
         if change.kind is EntryKind.ADD and not self.view.has(keys).true_count:
             return  # Its condition will fail the commit.
-        self._working.applier.execute_operations(payload.encode_together([change], (), _COMMIT)[1], 1, self._working)
+        index = _PENDING_INDEX + self.applied if self.table.options.append_only else 1
+        self._working.applier.execute_operations(
+            payload.encode_together([change], (), _COMMIT)[1], index, self._working
+        )
+        if self.table.options.append_only and change.kind is EntryKind.WRITE:
+            positions = pa.repeat(index, len(keys)), pa.array(np.arange(len(keys)))
+            keys = batch_of_columns([*keys.columns[:-2], *positions], keys.schema)
         self._keys.upsert(keys, 1)
 
     def _keys_in(self, change: TableChange) -> pa.RecordBatch:

@@ -24,12 +24,13 @@ from marble.lsm.pushdown import push_down
 from marble.model.batches import Batches, first_rows
 from marble.model.refusals import table_dropped
 from marble.model.requests import ScanRequest, TableChange
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, found_rows
 from marble.model.selection import filter_rows, take_rows
 from marble.router.connections import Read
 from marble.router.merging import merged
 from marble.router.route import Route
 from marble.router.router import Router
+from marble.types import EntryKind
 
 LISTED_RANGES_MAX: Final = 1024
 """A filter that lists more keys is validated by the one range around them."""
@@ -114,16 +115,14 @@ class OwnReads:
             rows, index = (route or self._router.route(table)).get_many(keys, consistency, None)
             if checks and not rows.schema.equals(table.lookup_schema):
                 raise _AlteredError
-            return rows, index, [KeysRead(table, keys, rows.column(_key_column(table, rows)).is_valid(), index)]
+            return rows, index, [KeysRead(table, keys, found_rows(rows, table), index)]
         (overlay, is_previous), *below = layers
         covered = overlay.covers(keys)
         if not covered.true_count:
             return self._look_up(table, below, consistency, keys, route, checks=True)
         own = filter_rows(keys, covered)
         rows = overlay.view.get_many(own)
-        reads = (
-            [KeysRead(table, own, rows.column(table.key[0]).is_valid(), None)] if is_previous else overlay.bases_of(own)
-        )
+        reads = [KeysRead(table, own, found_rows(rows, table), None)] if is_previous else overlay.bases_of(own)
         if own.num_rows == keys.num_rows:
             return rows, 0, reads
         others, index, more = self._look_up(
@@ -163,7 +162,7 @@ class OwnReads:
         if layers:
             own = [self._own_rows(layer.overlay, asked, partition, stored.schema) for layer in layers]
             streams = [_uncovered(table, each, layers[:depth]) for depth, each in enumerate([*own, rows])]
-            rows = merged(streams, stored.schema, table.key, reverse=request.reverse)
+            rows = merged(streams, stored.schema, table.key_schema, reverse=request.reverse)
             rows = rows if request.limit is None else first_rows(rows, request.limit)
         if validate:
             over_previous = any(layer.is_previous for layer in layers)
@@ -220,8 +219,8 @@ class OwnReads:
         earlier = () if previous is None else previous.changes_of(table)
         if previous is not None and earlier:
             assert previous.commit is not None
-            # Whether a stored row includes a pending merge is not known, and the rows of stages have several log indexes.
-            is_known = all(not needs_stored_rows(each) and each.table.id <= table.id for each in earlier)
+            # The rows of stages have several log indexes.
+            is_known = all(_has_known_effect(each) and each.table.id <= table.id for each in earlier)
             if previous.commit.done or not is_known or previous.is_staged:
                 work.await_previous()
                 earlier = ()
@@ -268,10 +267,9 @@ def _name(table: TableInfo) -> Hashable:
     return table.local, table.origin
 
 
-def _key_column(table: TableInfo, rows: pa.RecordBatch) -> int:
-    if (place := rows.schema.get_field_index(table.key[0])) < 0:
-        raise _AlteredError
-    return int(place)
+def _has_known_effect(change: TableChange) -> bool:
+    """While it is pending, a stored row may or may not include a merge, and an appended row has no key yet."""
+    return not (needs_stored_rows(change) or change.table.options.append_only or change.kind is EntryKind.WATERMARK)
 
 
 def _has_columns(table: TableInfo, names: Sequence[str] | None, schema: pa.Schema) -> bool:

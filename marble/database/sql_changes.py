@@ -23,7 +23,7 @@ from marble.database.workspace import Workspace
 from marble.errors import UsageError
 from marble.model.conditions import same_values
 from marble.model.requests import TableChange
-from marble.model.schema import TableInfo, nearest
+from marble.model.schema import TableInfo, found_rows, nearest
 from marble.model.selection import filter_rows, take_rows
 from marble.router.router import Router
 from marble.sql.engine import Ask, Parameters
@@ -112,6 +112,8 @@ def updated_columns(info: TableInfo, statement: Update) -> list[str]:
 
 def changeable(info: TableInfo, wanted: Sequence[str], what: str) -> list[str]:
     """The columns that are `wanted` new values for. Raises UsageError if the change `what` cannot give them any."""
+    if info.options.append_only:
+        raise UsageError(f"{what}: the table is append-only, so its rows cannot be changed")
     if info.options.merge:
         merged = [name for name, _ in info.options.merge]
         raise UsageError(f"{what}: columns {merged} are merged with what is there: insert what is to be merged")
@@ -134,7 +136,7 @@ def _changes(
     while first < keys.num_rows:
         found = asking.read(info, keys.slice(first, count))
         first, count = first + count, next_count(found)
-        rows, values = judged(info, wanted, filter_rows(found, found.column(info.key[0]).is_valid()), asking)
+        rows, values = judged(info, wanted, filter_rows(found, found_rows(found, info)), asking)
         if not rows.num_rows:
             continue
         if columns:

@@ -37,8 +37,9 @@ from marble.errors import ConditionError, UsageError
 from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX
 from marble.model.conditions import explained, failed, text_of
 from marble.model.requests import TableChange
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, found_rows
 from marble.model.selection import filter_rows, take_rows
+from marble.model.table_options import POSITION
 from marble.sql.engine import Parameters
 from marble.sql.parameters import parameter_names, values_for
 from marble.sql.statements import ROW, Conflict, Insert, check_all_used, listed_values
@@ -59,6 +60,8 @@ def insert(table: Table, statement: Insert, asking: Asking) -> Iterable[Part]:
         raise UsageError(f"insert into {table.name}: marble itself computes some columns: ask for the rows afterwards")
     if conflict is None:
         return _append(info, _inserted(table, statement, asking, asking.parameters), asking)
+    if info.options.append_only:
+        raise UsageError(f"insert into {table.name}: the table has no key, so no rows conflict: use a plain `insert`")
     if conflict.replaces:
         return _replace(info, _inserted(table, statement, asking, asking.parameters), asking)
     change = _Conflicting(info, conflict, asking)
@@ -74,9 +77,9 @@ def insert(table: Table, statement: Insert, asking: Asking) -> Iterable[Part]:
 
 
 def appended(info: TableInfo, batches: Iterable[pa.RecordBatch]) -> Iterator[Part]:
-    """A plain ``insert`` of rows that fit the table. A duplicate key fails a condition, unless the table has merge operators."""
+    """A plain ``insert`` of rows that fit the table. A duplicate key fails a condition, unless the table merges or appends."""
     for batch in batches:
-        if not info.options.merge:
+        if not info.options.accumulates:
             check_distinct(info, batch)
             yield absence(info, batch)
         yield TableChange(EntryKind.WRITE, info, batch)
@@ -89,7 +92,7 @@ def duplicate_key(failed: ConditionError) -> ConditionError:
 
 def _append(info: TableInfo, rows: pa.Table, asking: Asking) -> Iterator[Part]:
     batches = _noted(info, rows, asking)
-    if asking.is_alone or info.options.merge or not rows.num_rows:
+    if asking.is_alone or info.options.accumulates or not rows.num_rows:
         yield from appended(info, batches)
         return
     # The block goes on after the statement, which must know now whether it fails.
@@ -97,7 +100,7 @@ def _append(info: TableInfo, rows: pa.Table, asking: Asking) -> Iterator[Part]:
     check_distinct(info, pa.concat_batches([keys_of(info, batch) for batch in checked]))
     for batch in checked:
         found = asking.read(info, keys_of(info, batch))
-        if (found := filter_rows(found, found.column(info.key[0]).is_valid())).num_rows:
+        if (found := filter_rows(found, found_rows(found, info))).num_rows:
             raise duplicate_key(explained(failed(0, info, found.select(info.key), found, "there is a row"), [info]))
         yield TableChange(EntryKind.WRITE, info, batch)
 
@@ -195,7 +198,7 @@ def _queried(table: Table, statement: Insert, asking: Asking, parameters: Parame
         return asking.all_tables(part, values_for(part, asking.parameters))
 
     known = {field.name.lower(): field.type for field in table.schema}
-    types = [known.get(name.lower()) for name in statement.columns or table.schema.names]
+    types = [known.get(name.lower()) for name in statement.columns or _unnamed(table.info)]
     lists = {} if statement.by_name else alike_rows(statement.query, asking.parameters, types, ask)
     if not lists:
         return _rows_of(table, statement, asking.all_tables(statement.query, parameters))
@@ -206,13 +209,18 @@ def _queried(table: Table, statement: Insert, asking: Asking, parameters: Parame
     )
 
 
+def _unnamed(info: TableInfo) -> list[str]:
+    """The columns of an ``insert`` that names none."""
+    return [name for name in info.schema.names if not (info.options.append_only and name in POSITION.names)]
+
+
 def _rows_of(table: Table, statement: Insert, rows: pa.Table) -> pa.Table:
     """`rows` with the names and types of the columns that the statement means."""
     names = table.schema.names
     if statement.by_name:
         given: Sequence[str] = rows.schema.names
     else:
-        given = names if statement.columns is None else statement.columns
+        given = _unnamed(table.info) if statement.columns is None else statement.columns
         if len(given) != rows.num_columns:
             raise UsageError(
                 f"insert into {table.name}: {len(given)} columns, {list(given)}, and {rows.num_columns} values for them"
@@ -254,7 +262,7 @@ class _Conflicting:
             given = rows.slice(first, count)
             found = self._asking.read(info, key_batch(info, given.select(list(info.key))))
             first, count = first + count, min(next_count(found), next_count(given))
-            exists = found.column(info.key[0]).is_valid()
+            exists = found_rows(found, info)
             new = filter_rows(given, pc.invert(exists))
             changed = self._changed(filter_rows(found, exists), filter_rows(given, exists))
             for batch in filter(None, (_completed(info, new) if new.num_rows else None, changed)):

@@ -7,6 +7,7 @@ Thread safety: every object here may be used from many threads at once.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import math
 import time
@@ -50,6 +51,7 @@ from marble.database.prefixes import REQUEST, answers, prefix_ranges
 from marble.database.range_changes import begin_ranges
 from marble.database.ranges import key_range, within
 from marble.database.read_arguments import Consistency, check_consistency, check_count, check_scan
+from marble.database.updates import updated_rows
 from marble.database.window import WriteWindow, at_batch, noted, nothing_done
 from marble.database.workspace import Workspace
 from marble.errors import InvariantError, MarbleError, UsageError
@@ -220,7 +222,9 @@ class Table:
         if missing := [name for name in by if name not in batch.schema.names]:
             raise UsageError(f"table {self.name!r} is partitioned by {[*by]}, and the rows lack {missing}")
         keys = key_batch(TableInfo(self.info.id, self.name, self.info.schema, by), batch.select(by))
-        order, places = self._router.partitions(self.info).divide(keys)
+        partitions = self._router.partitions(self.info)
+        partitions.divider.check_numbers(keys)
+        order, places = partitions.divide(keys)
         numbers = np.empty(len(keys), np.int32)
         for number, (start, end) in places.items():
             numbers[order[start:end].to_numpy()] = number
@@ -232,8 +236,7 @@ class Table:
         A single value, or a tuple of them where there are several columns. With ranges of keys it is the one that was last heard of:
         `Database.table` looks anew.
         """
-        rows = dividing_values(self.info, values)
-        [number] = self._router.partitions(self.info).divide(rows).places
+        number: int = self.partitions_of(dividing_values(self.info, values))[0].as_py()
         return number
 
     def __repr__(self) -> str:
@@ -320,8 +323,8 @@ class Table:
 
         In a table with merge operators a row is merged into the one with the same key, and equal keys of a batch in order.
 
-        A write that merges or has `if_absent` is a transaction. Other writes are safe to repeat, and take effect batch by batch in each
-        partition. Data in memory is validated whole before any of it is sent. In a transaction block, the write belongs to the block.
+        A write that merges, appends or has `if_absent` is a transaction. Other writes are safe to repeat, and take effect batch by batch
+        in each partition. Data in memory is validated whole before any of it is sent. In a block, the write belongs to the block.
 
         Parameters
         ----------
@@ -385,6 +388,11 @@ class Table:
         rows = plain.rows_of(batch) if known is info else None
         if rows is None:
             rows = row_batch(info, batch)
+        return self._in_partition(rows)
+
+    def _in_partition(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        if self.info.options.explicit_partitions:
+            self._router.partitions(self.whole).divider.check_numbers(rows)
         if self._divider is not None and self._divider.sole_number(rows) != self._number:
             raise UsageError(
                 f"table {self.name!r}: some of these rows are not of partition {self._number}: write them into the whole table"
@@ -419,7 +427,7 @@ class Table:
     ) -> int:
         """As `write`, of many batches or large ones. An error that `before_each` raises before one is sent ends it there."""
         route = self._route
-        if if_absent or route.table.options.merge:
+        if if_absent or route.table.options.accumulates:
             work = Workspace(self._router)
             try:
                 self._write_in(work, data, if_absent, before_each)
@@ -522,6 +530,33 @@ class Table:
         if self._is_roomy and self._divider is None and route.plain.rows_of(batch) is not None:
             return route.change_rows(_WRITE, batch)
         return self._change_of(route, _WRITE, self._rows(route.table, batch)) if batch.num_rows else None
+
+    def update(self, data: object) -> int:
+        """Set only the given columns of some rows, to null too, without reading them. It is a transaction, or part of the open one.
+
+        A key without a row gets one, with defaults or nulls in the other columns. Not for tables with merge operators.
+
+        Parameters
+        ----------
+        data
+            As for `write`, with the key columns and some of the others. Each dict of a list may have other columns.
+
+        Returns
+        -------
+        int
+            As `write`.
+        """
+        if (work := self._workspace()) is not None:
+            self._update_in(work, data)
+            return 0
+        with contextlib.closing(Workspace(self._router)) as work:
+            self._update_in(work, data)
+            return self._marked(work.run() or 0)
+
+    def _update_in(self, work: Workspace, data: object) -> None:
+        work.join(table := self.whole)
+        batches = map(self._in_partition, updated_rows(self.info, data, self._router.entry_bytes_max))
+        work.add(TableChange(EntryKind.UPDATE, table, rows) for rows in batches)
 
     def delete(self, keys: object) -> int:
         """Delete the rows with these keys; keys without a row are passed over.
@@ -703,7 +738,7 @@ class Table:
             raise UsageError(
                 f"table {self.name!r}: the row has a value that Python does not have ({error}): get_many gives it as Arrow"
             ) from None
-        return None if found[self.key[0]] is None else found
+        return found if any(value is not None for value in found.values()) else None
 
     def get_many(
         self,
@@ -730,7 +765,7 @@ class Table:
         -------
         pyarrow.RecordBatch
             The table's columns, all nullable; row i is for key i. Where there is no such row, every column is null,
-            the key columns too, which a row that exists never has.
+            the key columns too. No stored row is like that.
         """
         check_consistency(consistency)
         at_index = self._own_index(at_index, "at_index")
@@ -851,6 +886,7 @@ class Table:
         - ``write``: a row as it was written. In a table with merge operators that is what was given, not what came of it: a 1 in a
           column that counts, null in one that was left out.
         - ``delete``: the key columns; the others are null. There may have been no such row.
+          A row that expires is deleted so.
         - ``delete_range``: all rows with ``_marble_key <= key < _marble_end`` went, as these columns have the keys of other changes; an
           end that is null is none. The table's columns are null.
         - ``alter``: from here on the table has the columns of this batch; the row has what rows that are there have in new ones. Changes
@@ -858,7 +894,7 @@ class Table:
         - ``drop``: the table went, and no more changes follow.
 
         What a transaction did comes in its order, with one index, if it took effect. A write that was refused, or repeated, is no
-        change. Nor is it one when the time of a row to live is over: the row tells when that is.
+        change.
 
         An entry is never split over two batches. So ``Changes.index``, kept with what was made of the changes, is where to go on after
         a crash, of this process or of a node: nothing comes twice, nothing is left out.

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 from marble._core.router import Pending
 from marble._core.rows import begin_alike
 from marble._core.threads import mended_by
-from marble.database.arguments import addition, conditions_of
+from marble.database.arguments import addition, conditions_of, watermark_us
 from marble.database.blocks import Block, caller, open_block, workspace_of
 from marble.database.exit_writes import note_pending
 from marble.database.lease import Lease, holding
@@ -25,6 +25,7 @@ from marble.model.conditions import ConditionKind
 from marble.model.requests import TableChange, TableCondition
 from marble.model.schema import check_table_name
 from marble.router.router import Router
+from marble.types import EntryKind
 
 type Sql = Callable[[Workspace, str, Sequence[object] | Mapping[str, object] | None, bool], pa.Table]
 
@@ -211,6 +212,24 @@ class Transaction:
     def write(self, table: Table | str, data: object, *, if_absent: bool = False) -> None:
         """Upsert rows, as `Table.write` does."""
         self._table(table)._write_in(self._open, data, if_absent)
+
+    def update(self, table: Table | str, data: object) -> None:
+        """Set some columns of rows, as `Table.update` does."""
+        self._table(table)._update_in(self._open, data)
+
+    def advance_watermark(self, table: Table | str, time: object) -> None:
+        """Advance the watermark of a table with ``ttl_clock="watermark"``. Rows expire by it when the transaction commits.
+
+        A watermark never goes back. Each partition has its own: give ``table.partition(number)`` to advance only that one.
+
+        Parameters
+        ----------
+        time
+            A value of the table's ``ttl_column``, from Python or as an Arrow scalar.
+        """
+        found = self._table(table)
+        partition, time_us = None if found._all is None else found._number, watermark_us(found.whole, time)
+        self._open.advance(TableChange(EntryKind.WATERMARK, found.whole, partition=partition, watermark_us=time_us))
 
     def add(self, table: Table | str, key: object, numbers: Mapping[str, object]) -> None:
         """Add to numbers of the row with this key, as it is when the transaction takes effect; nobody needs to read it before.

@@ -70,6 +70,7 @@ class Workspace:
         self._required = self.nbytes = 0
         self._is_local: bool | None = None
         self._by_table: dict[Hashable, list[TableChange]] = {}
+        self._watermarks: list[TableChange] = []
         self._spill_directory = spill_directory
         self._spill: Spill | None = None
         self._own_reads: OwnReads | None = None
@@ -118,14 +119,22 @@ class Workspace:
         number, conditions = self._required if is_numbered else None, len(self._conditions)
         for part in kept:
             if isinstance(part, TableChange):
-                self.changes.append(part)
-                self._by_table.setdefault((part.table.local, part.table.origin), []).append(part)
+                self._note(part)
             else:
                 # The transaction's own changes are not among those that `unchanged_since` rules out.
                 part.after = 0 if part.kind is ConditionKind.UNCHANGED else len(self.changes)
                 self._conditions.append((part, number))
         self._required += is_numbered and len(self._conditions) > conditions
         self.nbytes, self._route = nbytes, route
+
+    def advance(self, watermark: TableChange) -> None:
+        """It takes effect after all other changes, so no read of this transaction sees it."""
+        self.join(watermark.table)
+        self._watermarks.append(watermark)
+
+    def _note(self, change: TableChange) -> None:
+        self.changes.append(change)
+        self._by_table.setdefault((change.table.local, change.table.origin), []).append(change)
 
     @property
     def last_condition(self) -> TableCondition | None:
@@ -136,7 +145,8 @@ class Workspace:
     @property
     def tables(self) -> list[TableInfo]:
         """Those that it changes or has conditions on."""
-        return [*(each[0].table for each in self._by_table.values()), *(each.table for each, _ in self._conditions)]
+        changes = [*(each[0] for each in self._by_table.values()), *self._watermarks]
+        return [*(each.table for each in changes), *(each.table for each, _ in self._conditions)]
 
     def changes_of(self, table: TableInfo) -> Sequence[TableChange]:
         return self._by_table.get((table.local, table.origin), ())
@@ -170,6 +180,8 @@ class Workspace:
         """Its commit, which is not started; None if there is nothing to do. `is_shared`: it may share its entry with other writes."""
         self.is_open = False
         self.await_previous()
+        while self._watermarks:
+            self._note(self._watermarks.pop())
         changes, conditions = self.changes, self._conditions
         if not changes and not conditions and self.reads.is_one_snapshot:
             return None

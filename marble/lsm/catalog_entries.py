@@ -23,8 +23,8 @@ from marble.model.machine import Result
 from marble.model.partitioning import Partitioning
 from marble.model.refusals import table_dropped
 from marble.model.schema import TableInfo
-from marble.model.table_options import TableOptions
-from marble.model.together import partitioning_beside
+from marble.model.table_options import TableOptions, check_layout
+from marble.model.together import check_alike, partitioning_beside
 from marble.model.whole_numbers import FloatPromise
 from marble.types import CREATIONS, EntryKind
 
@@ -121,7 +121,8 @@ class CatalogEntries:
         name, schema, key, options, by, home, id_ = payload.decode_create_together(data)
         if not home:
             return self._create(name, schema, key, options, id_=id_)
-        beside = partitioning_beside(name, schema, key, by, self._working.catalog.at_home(home))
+        beside = partitioning_beside(name, schema, key, by, other := self._working.catalog.at_home(home))
+        check_alike(name, by, options, other)
         return self._create(name, schema, key, options, beside)
 
     def _create(
@@ -133,6 +134,8 @@ class CatalogEntries:
         partitioning: Partitioning | None = None,
         id_: int | None = None,
     ) -> int:
+        if partitioning is not None:
+            check_layout(name, schema, options, partitioning.by, partitioning.count, partitioning.ranges is not None)
         few = self._applier.feature_level < FeatureLevel.MANY_TABLES
         catalog, info = self._working.catalog.create(name, schema, key, options, partitioning, id_, few=few)
         if info.id not in self._working.trees:

@@ -1,7 +1,8 @@
 """What entries of the log did to the rows of tables, as rows of `marble.model.changes.change_schema`.
 
 A write to a table with merge operators gives what was written, not what came of it; of a column that counts, a 1 for each row. An addition
-is given as the write of the row that it left. Who asks for what was there before gets the row that came of each write, too.
+or an update is given as the write of the row that it left, and an expired row as its delete.
+Who asks for what was there before gets the row that came of each write, too.
 
 Writes are given in the columns that the table had by then, also those that were written in former ones.
 
@@ -10,27 +11,32 @@ Rule 1: what is given out for a table, done in its order to an empty one, makes 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
+from marble._core.lsm import Memtable
 from marble._core.plain import checked_table
 from marble._core.raft import entry_heads, followed_runs, payload_at
 from marble._core.rows import KeyCodec
 from marble.lsm import payload
-from marble.lsm.kept_rows import RowsInOrder, null_rows
+from marble.lsm.kept_rows import EXPIRY, UPDATED, RowsInOrder, null_rows
 from marble.lsm.merge import count_keys, merge
 from marble.lsm.outcomes import KnownOutcomes
 from marble.model.alteration import carried, column_numbers, default_of
 from marble.model.changes import ALTER, DELETE, DELETE_RANGE, DROP, WRITE, change_schema
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, found_rows
 from marble.model.selection import filter_rows
 from marble.model.table_options import stamped
 from marble.types import EntryKind
 
 _INDEX_TYPE: Final = pa.int64()
+
+type KeptFor = Callable[[int, int], Sequence[pa.RecordBatch]]
+"""Gives what `marble.lsm.replaced_store` has under an id for one log index. It raises if that is forgotten."""
 
 
 class TableChanges:
@@ -48,13 +54,19 @@ class TableChanges:
         self._rows: list[pa.RecordBatch] = []
         self._indexes: list[pa.Array] = []
         self._replaced: list[pa.RecordBatch] = []
+        self._appended = 0, 0
+        """The log index of the last appended row, and how many that entry has appended."""
 
     def become(self, info: TableInfo) -> None:
         """What comes now is given in the columns of `info`. Everything before was taken."""
         self.info = info
         self.schema = change_schema(info, self.before)
         self._counts = [name for name, operator in info.options.merge if operator == "count"]
-        differs = self._counts or info.options.ttl_stamped or (self.before and info.options.merge)
+        options = info.options
+        self.shows_expired = bool(options.ttl_us and (options.merge or self.before))
+        """Whether an expired row needs a delete before a write of its key."""
+        differs = self._counts or options.ttl_stamped or options.append_only or self.shows_expired
+        differs = differs or (self.before and options.merge)
         self.plain = None if differs else checked_table(info)
         """For kernels, if its rows are given as they stand in the log."""
 
@@ -90,6 +102,8 @@ class TableChanges:
             written = self.info.as_of(operation.table)
             rows = carried(payload.decode_rows(operation.payload, written), written, self.info)
             rows = stamped(rows, self.info.options, time_us)
+            if self.info.options.append_only:
+                rows = self._numbered(rows, index)
             if replaced is not None:
                 self._add_written(rows, index, replaced)
                 return
@@ -101,16 +115,44 @@ class TableChanges:
         elif operation.kind is EntryKind.DELETE:
             self.add_rows(payload.decode_keys(operation.payload, self.info), index, replaced, DELETE)
         elif replaced is not None:
-            rows = replaced.take_until_null(self.info.key[0])
+            rows = replaced.take_until_missing(self.info)
             self._add(DELETE, self._keys(rows), index, rows)
         else:
             self.add_range(*payload.decode_range(operation.payload), index)
+
+    def add_expired(self, operation: payload.Operation, index: int, known: KnownOutcomes, kept: KeptFor) -> None:
+        """The deletes of the expired rows that entry `index` removed. `operation` is its first one on this table."""
+        keys = known.expiry.get(self.info.origin, {}).get(index)
+        if self.before:
+            for rows in kept(self.info.origin | EXPIRY, index):
+                self._add(DELETE, self._keys(rows), index, rows)
+        elif operation.kind is EntryKind.EXPIRE:
+            asked = payload.decode_keys(operation.payload, self.info)
+            if keys is not None:
+                spared = Memtable(self.info.key_schema, self.info.key)
+                spared.upsert(keys, 1)
+                asked = filter_rows(asked, pc.invert(spared.snapshot().get_many(asked)[1]))
+            self._add(DELETE, asked, index)
+        elif keys is not None:
+            self._add(DELETE, keys, index)
+
+    def add_left(self, rows: pa.RecordBatch, index: int, replaced: RowsInOrder | None) -> None:
+        """An addition or an update left `rows`."""
+        self.add_rows(pa.RecordBatch.from_arrays(rows.columns, schema=self.info.schema), index, replaced)
+
+    def _numbered(self, rows: pa.RecordBatch, index: int) -> pa.RecordBatch:
+        first = self._appended[1] if self._appended[0] == index else 0
+        self._appended = index, first + len(rows)
+        positions = np.full(len(rows), index, np.int64), np.arange(first, first + len(rows), dtype=np.int64)
+        for name, values in zip(self.info.key[-2:], positions, strict=True):
+            rows = rows.set_column(rows.schema.get_field_index(name), rows.schema.field(name), _indexes(values, rows))
+        return rows
 
     def _add_written(self, rows: pa.RecordBatch, index: int, replaced: RowsInOrder) -> None:
         """`rows` were written as they are, or merged with those that they `replaced`."""
         if self.info.options.merge and rows.num_rows:
             there = replaced.take(count_keys(rows.select(list(self.info.key))))
-            rows = merge(self.info, filter_rows(there, there.column(self.info.key[0]).is_valid()), rows)
+            rows = merge(self.info, filter_rows(there, found_rows(there, self.info)), rows)
             self._add(WRITE, rows, index, there)
         else:
             self.add_rows(rows, index, replaced)
@@ -158,7 +200,7 @@ class TableChanges:
         if self.before:
             former = pa.concat_batches(self._replaced)
             self._replaced = []
-            gone = former.column(self.info.key[0]).is_null()
+            gone = pc.invert(found_rows(former, self.info))
             before = pa.StructArray.from_arrays(former.columns, fields=list(former.schema), mask=gone)
         self._parts.append(self._codec.change_rows(self.schema, rows, before, self._operation, indexes))
 
@@ -172,6 +214,7 @@ def changes_in(
     entries: pa.RecordBatch,
     tables: Mapping[int, TableChanges],
     known: KnownOutcomes,
+    kept: KeptFor,
     *,
     resumed: bool = False,
     replaced: Mapping[int, Sequence[pa.RecordBatch]] | None = None,
@@ -197,14 +240,24 @@ def changes_in(
             by_id[table].add_rows(rows, _indexes(indexes, rows), former.get(by_id[table].info.origin), done)
             continue
         index, kind, _, _, time_us, table = heads[run]
+        updated: dict[int, RowsInOrder] = {}
+        begun: set[int] = set()
         for operation in _operations(kind, table, payload_at(entries, run), by_id):
             changes = by_id.get(operation.table)
-            if changes is None:
+            if changes is None or operation.kind is EntryKind.WATERMARK:
                 continue
             origin = changes.info.origin
+            if operation.kind is EntryKind.EXPIRE or (changes.shows_expired and origin not in begun):
+                begun.add(origin)
+                changes.add_expired(operation, index, known, kept)
             if operation.kind is EntryKind.ADD:
-                changes.add_rows(sums[origin].take(1), index, former.get(origin))
-            else:
+                changes.add_left(sums[origin].take(1), index, former.get(origin))
+            elif operation.kind is EntryKind.UPDATE:
+                if origin not in updated:
+                    updated[origin] = RowsInOrder(kept(origin | UPDATED, index))
+                count = payload.decode_update(operation, changes.info.as_of(operation.table))[0].num_rows
+                changes.add_left(updated[origin].take(count), index, former.get(origin))
+            elif operation.kind is not EntryKind.EXPIRE:
                 changes.add(operation, index, known.times.get(index, time_us), former.get(origin))
         for id_, drop in known.dropped.items():
             if drop == index and id_ in by_id:
@@ -227,6 +280,6 @@ def _operations(
     kind: int, table: int, data: pa.Buffer, tables: Mapping[int, TableChanges]
 ) -> Iterable[payload.Operation]:
     """What an entry that took effect did, as far as that can concern `tables`."""
-    if kind in payload.OPERATION_KINDS:
+    if kind in (*payload.OPERATION_KINDS, EntryKind.EXPIRE):
         return [payload.Operation(EntryKind(kind), table, data)] if table in tables else []
     return payload.operations_done(kind, data) if kind in payload.TOGETHER else []

@@ -8,8 +8,8 @@ bytes in the next level goes down first.
 Rule 1: nothing that a reader can see depends on whether or when any of this happens.
 Rule 2: a tombstone goes only when no older file may have its key. A row whose time to live is over becomes one, or goes, likewise:
 an older version of its key may have a later time, and would come back.
-Rule 3: what a merge makes of a row is a function of the row and of a time that the log has reached (`expired_until`), which never goes
-back: so what it takes away no present or later state shows, and past states keep the files that they had.
+Rule 3: an expired row goes only after its delete has been logged for the change feed, which `marble.lsm.expiry` confirms. The row is
+hidden by then, and this only frees its space sooner than its tombstone would.
 Rule 4: planning comes to an end: a file is written anew on its own only if some of its rows go or lose their values by that.
 """
 
@@ -111,7 +111,7 @@ def plan_compaction(
     policy
         See there.
     expired_until
-        The highest value of the TTL column that is gone (`marble.model.table_options.expired_until`).
+        Rows with up to this value in the TTL column may go.
     damaged
         Names of files that cannot be read: left alone.
     compressed
@@ -161,16 +161,6 @@ def _expire(versions: Versions, info: TableInfo, expired_until: int, drop: bool)
 def _all_live(file: TableFile, expired_until: int) -> bool:
     """Whether no row of `file` is over: its tombstones aside."""
     return file.rows == file.tombstones or (file.ttl_min is not None and file.ttl_min > expired_until)
-
-
-def next_change(levels: Levels, policy: CompactionPolicy, expired_until: int) -> int | None:
-    """The first value of the TTL column after `expired_until` with which there is another plan for a file on its own, if any."""
-    ends: list[int] = []
-    for file in levels:
-        if file.ttl_max is not None:
-            # Whether it hides anything may have changed by then: both are looked at.
-            ends += [file.ttl_max, *(_worn_until(file, policy, hides) for hides in (False, True))]
-    return min((end for end in ends if end > expired_until), default=None)
 
 
 # -- plans, the most urgent first --------------------------------------------------------------------------------------

@@ -30,7 +30,7 @@ def wanted_by(kind: int, table: int, data: pa.Buffer | None, catalog: Catalog, c
     try:
         if kind == EntryKind.JOINT and payload.decode_step(data).kind not in (*LOCKING, StepKind.DECIDE):
             return {}
-        if kind in payload.TOGETHER or kind in payload.OPERATION_KINDS:
+        if kind in payload.TOGETHER or kind in (*payload.OPERATION_KINDS, EntryKind.EXPIRE):
             return keys_of_entry(kind, table, data, catalog, checked)
         return {catalog.get(table).origin: ALL_KEYS} if table and catalog.has(table) else {}
     except UsageError:

@@ -27,6 +27,7 @@ from marble._core.rows import Xxh3Name, columns_in, key_bounds
 from marble.lsm.keyrange import KeyRange
 from marble.lsm.pushdown import ranges_of
 from marble.model.alteration import column_numbers
+from marble.model.metadata import is_nullable_key
 from marble.model.requests import EntryRanges
 from marble.model.schema import TableInfo
 
@@ -76,8 +77,13 @@ def shapes_of(info: TableInfo) -> tuple[IndexShape, ...]:
 def _shape(info: TableInfo, index: tuple[str, ...]) -> IndexShape:
     columns = (*index, *(name for name in info.key if name not in index))
     numbers = dict(zip(info.schema.names, column_numbers(info), strict=True))
-    fields = [pa.field(name, info.schema.field(name).type, nullable=False) for name in columns]
-    schema = pa.schema([pa.field(str(numbers[field.name]), field.type, nullable=False) for field in fields])
+    fields = [
+        field
+        if is_nullable_key(field) and field.name not in index
+        else pa.field(field.name, field.type, nullable=False)
+        for field in map(info.schema.field, columns)
+    ]
+    schema = pa.schema([field.with_name(str(numbers[field.name])) for field in fields])
     name = Xxh3Name()
     name.update(repr((len(index), [(field.name, str(field.type)) for field in schema])).encode())
     return IndexShape(

@@ -162,6 +162,7 @@ def with_parts(data: object, info: TableInfo, parts: Iterable[HeldPart], index: 
     if isinstance(data, TableData):
         top = Frozen(data.active, data.active.bytes_about, dict(data.entries))
         tree.below = ImmutableLayers((top, *data.below.frozen), data.below.levels)
+        tree.writer.watermark_us = data.watermark_us
     else:
         tree.below = ImmutableLayers((Frozen(data, 0),))  # type: ignore[arg-type]
     working = WorkingState.of(tree, time_us)

@@ -15,8 +15,13 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from marble._core.rows import bytes_of_buffers
+from marble.model.schema import TableInfo, found_rows
 
 PACKED_ROWS: Final = 256
+
+UPDATED: Final = 1 << 30
+EXPIRY: Final = 1 << 31
+"""Added to the original id of a table, these name its other kinds of kept rows: see `marble.lsm.outcomes` and `replaced_store`."""
 
 
 class KeptRows:
@@ -75,6 +80,11 @@ class KeptRows:
                 left -= found[-1].num_rows
             start = max(0, start - part.num_rows)
         return found
+
+    def by_entry(self, first: int, end: int) -> dict[int, pa.RecordBatch]:
+        """The same by log index, of the entries that have any."""
+        indexes = dict.fromkeys(self._indexes[bisect_left(self._indexes, first) : bisect_left(self._indexes, end)])
+        return {index: pa.concat_batches(self.between(index, index + 1)) for index in indexes}
 
     def forget(self, index: int) -> None:
         """Let go of the rows of entries up to `index`."""
@@ -148,12 +158,11 @@ class RowsInOrder:
         self._place += count
         return rows
 
-    def take_until_null(self, column: str) -> pa.RecordBatch:
-        """Those before the next one that has a null in `column`, which is passed over."""
+    def take_until_missing(self, table: TableInfo) -> pa.RecordBatch:
+        """Those before the next row of nulls, which is skipped."""
         assert self._rows is not None
-        rest = self._rows.column(column).slice(self._place)
         count, step = 0, 64
-        while (found := rest.slice(count, step).is_null().index(True).as_py()) < 0:
+        while (found := found_rows(self._rows.slice(self._place + count, step), table).index(False).as_py()) < 0:
             count, step = count + step, 2 * step
         rows = self.take(count + found)
         self._place += 1

@@ -11,19 +11,19 @@ Invariants:
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 import pyarrow as pa
 
 from marble._core.apply import Applier, CommittedEntries
-from marble._core.lsm import BlockCache
+from marble._core.lsm import BlockCache, Snapshot
 from marble._core.rows import PlainTable
 from marble.errors import CorruptionError, InvariantError, check
 from marble.lsm.catalog import Catalog
 from marble.lsm.catalog_entries import CatalogEntries
 from marble.lsm.damage import Damage
+from marble.lsm.expiry import Swept
 from marble.lsm.files import TableFiles
 from marble.lsm.history import PublishedState, StateHistory
 from marble.lsm.joint_changes import JointChanges, held_parts, with_locks, with_parts
@@ -34,7 +34,7 @@ from marble.lsm.sessions import Sessions
 from marble.lsm.snapshot import EncodedTable, TableState, restored
 from marble.lsm.staging import KEPT_FOR_SUBSCRIBERS_S, Staging
 from marble.lsm.store import CompactionTask, IndexTask, Store, StorePolicy
-from marble.lsm.tree import ImmutableLayers, TableData, Tree, file_names
+from marble.lsm.tree import ImmutableLayers, TableData, Tree, expired_in, file_names
 from marble.lsm.view import TableView
 from marble.lsm.working_state import WorkingState
 from marble.model.features import FeatureLevel
@@ -42,7 +42,6 @@ from marble.model.joint_changes import HeldPart
 from marble.model.leases import HeldLease
 from marble.model.machine import FileRef, Pace, Result
 from marble.model.schema import TableInfo, check_whole
-from marble.model.table_options import expired_until
 from marble.types import INDEX_MAX
 
 
@@ -100,8 +99,8 @@ class TableMachine:
         self._history = StateHistory(retention, self._lock)
         self._unplanned = False
         """Whether there may be something to compact."""
-        self._expiry_us = math.inf
-        """When there will be, although nothing is written: see `Store.next_expiry_us`."""
+        self._swept: dict[int, Swept] = {}
+        """By the original id of each table."""
         self._frozen_bytes = self._debt_bytes = 0
         self._live: list[FileRef] | None = None
         """What `live` gives, until files come or go: each tick may ask, and there may be thousands of tables."""
@@ -259,8 +258,23 @@ class TableMachine:
         """`view` without the rows that have expired since the last entry."""
         if view.expired_until is None or self.clock is None:
             return view
-        until = expired_until(view.info.schema, view.info.options, max(state.time_us, self.clock()))
+        until = self._expired_until(state, view.info, self.clock())
         return TableView(view.index, view.info, view.snapshot, until, view.blame, view.keys_for, view.joint_index)
+
+    def _expired_until(self, state: PublishedState, info: TableInfo, time_us: int) -> int | None:
+        data = state.staging.before.get(info.origin, state.tables[info.id])
+        return expired_in(info, data, max(state.time_us, time_us))
+
+    def read_to_sweep(self, table: int) -> TableView | None:
+        """As `read`; None while the table stores rows that readers do not see, of a staged transaction, a split or a restore."""
+        state = self._present()
+        view = self._as_of_now(self._view(state, table), state)
+        is_closed = view.info.span is not None and view.info.span.closed
+        return None if is_closed or view.info.origin in state.staging.before else view
+
+    def contents(self, table: int) -> Snapshot | TableData | None:
+        """What the table with this current id holds: the same object until it changes."""
+        return self._present().tables.get(table)
 
     def read_moment(self, table: str | int, moment: Moment, made: Sequence[HeldPart] = ()) -> TableView:
         """The table as it was at `moment`, which has come, with these parts of transactions `made`.
@@ -270,13 +284,14 @@ class TableMachine:
         state = moment.state.result(0)
         view = self._view(state, table)
         # Each partition's last entry before the moment has another time.
-        until = expired_until(view.info.schema, view.info.options, max(state.time_us, moment.time_us))
-        view = replace(view, expired_until=until)
+        view = replace(view, expired_until=self._expired_until(state, view.info, moment.time_us))
         if not made:
             return view
         # A staged part has no operations: its rows are in the table already.
         data = with_parts(state.tables[view.info.id], view.info, made, state.applied_index, moment.time_us)
-        return replace(view, snapshot=data.reader, keys_for=data.keys_for if view.info.indexes else None)
+        until = expired_in(view.info, data, max(state.time_us, moment.time_us))
+        found = data.keys_for if view.info.indexes else None
+        return replace(view, snapshot=data.reader, expired_until=until, keys_for=found)
 
     def read_all(self, tables: Iterable[int], *, gone_ok: bool = False) -> dict[int, TableView]:
         """The present state of the tables with these ids, all after the same entry. Raises as `read`.
@@ -302,7 +317,7 @@ class TableMachine:
                 return state.views[info.id]
             data = state.staging.before.get(info.origin, state.tables[info.id])
             reader = data.reader if isinstance(data, TableData) else data
-            until = expired_until(info.schema, info.options, state.time_us)
+            until = expired_in(info, data, state.time_us)
             found = data.keys_for if isinstance(data, TableData) and info.indexes else None
             view = state.views[info.id] = TableView(
                 state.applied_index, info, reader, until, self.blame, found, state.joint_index
@@ -430,10 +445,12 @@ class TableMachine:
         tables = before.tables
         if changed or replaced:
             tables = {**tables}
-            for id_, snapshots in changed:
+            for id_, snapshots, watermark_us in changed:
                 if id_ not in replaced:
                     shown = tables[id_]
-                    tables[id_] = shown.with_memtables(snapshots) if isinstance(shown, TableData) else snapshots[0]
+                    tables[id_] = (
+                        shown.with_memtables(snapshots, watermark_us) if isinstance(shown, TableData) else snapshots[0]
+                    )
             for id_, tree in replaced.items():
                 if tree is None:
                     tables.pop(id_, None)
@@ -556,7 +573,7 @@ class TableMachine:
             self._on_restore(found.commands)
         self._working.reset(found.catalog, found.trees, found.sessions, found.leases, found.time_us)
         applier.feature_level, applier.dated_from = found.level
-        self._encoded = {}
+        self._encoded, self._swept = {}, {}
         self._working.set_staging(found.staging)
         self.joint.restore(found.joint, index, found.unsealed)
         files = self._store.files if self._store is not None and self.outcomes.durable else None
@@ -635,18 +652,23 @@ class TableMachine:
         if self._store is None or not self.compaction_due:
             return None
         with self._lock:
-            trees, self._unplanned, time_us = self._trees_with_files(), False, self.time_us
-        task = self._store.plan(trees, time_us)
-        if task is None:
-            self._expiry_us = self._store.next_expiry_us(trees, time_us)
-        else:
+            trees, self._unplanned = self._trees_with_files(), False
+        if (task := self._store.plan(trees, self._swept)) is not None:
             self._unplanned = True
         return task
 
     @property
     def compaction_due(self) -> bool:
         """Whether `compact` may find something to do."""
-        return self._unplanned or self.time_us >= self._expiry_us
+        return self._unplanned
+
+    def note_swept(self, table: TableInfo, swept: Swept) -> None:
+        """Let compactions drop the expired rows of `table` that have been deleted."""
+        with self._lock:
+            if (tree := self._trees.get(table.id)) is not None:
+                self._swept[table.origin] = swept
+                oldest = (file.ttl_min for file in tree.below.levels)
+                self._unplanned |= any(each is not None and each <= swept.until for each in oldest)
 
     def compact(self, pace: Pace | None = None) -> bool:
         """Make the files fewer by one step; see `marble.model.machine.StoredMachine.compact`."""
@@ -708,8 +730,8 @@ class TableMachine:
             state = self._history.present
             shown = state.tables.get(tree.info.id)
             if isinstance(shown, TableData):
-                tables = {**state.tables, tree.info.id: TableData(shown.active, below, shown.shapes, shown.entries)}
-                self._history.publish(replace(state, tables=tables))
+                edited = TableData(shown.active, below, shown.shapes, shown.entries, shown.watermark_us)
+                self._history.publish(replace(state, tables={**state.tables, tree.info.id: edited}))
             self._account()
         return True
 

@@ -27,7 +27,7 @@ from marble._core.raft import decode_payload, encode_payload
 from marble._core.threads import Condition
 from marble.errors import ProtocolError, UsageError
 from marble.lsm import payload
-from marble.lsm.kept_rows import KeptRows
+from marble.lsm.kept_rows import EXPIRY, KeptRows
 from marble.lsm.replaced_store import ReplacedStore
 from marble.lsm.sealed import seal, unseal
 from marble.model.schema import TableInfo
@@ -87,12 +87,15 @@ class KnownOutcomes:
     - ``times``: the time of those that came late: that of an earlier one, which was higher than their own.
     - ``dropped``: which tables went, by id, with the entry that did it.
     - ``sums``: the rows that additions left, in their order, by the first id of their table.
+    - ``expiry``: keys, by that id and the log index. Of an EXPIRE those that it did not delete; of any other entry those whose expired
+      rows a merge replaced.
     """
 
     refused: frozenset[int]
     times: Mapping[int, int]
     dropped: Mapping[int, int]
     sums: Mapping[int, Sequence[pa.RecordBatch]] = field(default_factory=dict)
+    expiry: Mapping[int, Mapping[int, pa.RecordBatch]] = field(default_factory=dict)
 
 
 class Outcomes:
@@ -293,9 +296,10 @@ class Outcomes:
             late = slice(bisect_left(self._late, first), bisect_left(self._late, end))
             times = dict(zip(self._late[late], self._times[late], strict=True))
             dropped = {id_: index for id_, (index, _) in self._dropped.items() if first <= index < end}
-            tables = self._sums if origins is None else [each for each in origins if each in self._sums]
-            sums = {table: self._sums[table].between(first, end) for table in tables}
-        return KnownOutcomes(frozenset(refused), times, dropped, sums)
+            tables = {each & ~EXPIRY for each in self._sums} if origins is None else origins
+            sums = {each: kept.between(first, end) for each in tables if (kept := self._sums.get(each))}
+            expiry = {each: kept.by_entry(first, end) for each in tables if (kept := self._sums.get(each | EXPIRY))}
+        return KnownOutcomes(frozenset(refused), times, dropped, sums, expiry)
 
     def are_idle(self, first: int, end: int) -> bool:
         """Whether each of the entries ``[first, end)`` is known to have done nothing."""

@@ -3,7 +3,8 @@
 A payload is one encapsulated Arrow IPC record-batch message (see `marble._core.raft`); the schema is known from
 the kind of the entry and its table:
 
-- WRITE: rows of the table, in the schema of the definition that the entry's table names. DELETE: keys, in its key schema. At least one.
+- WRITE: rows of the table, in the schema of the definition that the entry's table names. At least one.
+- DELETE, EXPIRE: keys, in its key schema. At least one.
 - DELETE_RANGE: one row of `RANGE_SCHEMA`.
 - TRANSACTION: rows of `TRANSACTION_SCHEMA`: payloads inside of a payload. CONDITIONAL, ADJUSTMENT: rows of `CONDITIONAL_SCHEMA`.
 - JOINT: as an ADJUSTMENT, whose first part is one row of `STEP_SCHEMA`.
@@ -28,13 +29,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
+import msgspec
 import pyarrow as pa
 
 from marble._core.lsm import encode_parts, encode_step_row, read_step
 from marble._core.raft import decode_payload, encode_payload
 from marble._core.rows import KeyCodec, batch_of_columns, fault_of, first_row
 from marble.errors import ProtocolError, Reason, UsageError
-from marble.model.additions import addend_field
+from marble.model.additions import addend_field, settable_field
 from marble.model.alteration import Alteration, column_numbers, makes_floats
 from marble.model.conditions import BOUNDS, COMPARING, READ_RANGES_SCHEMA, ConditionKind, has_bounds
 from marble.model.joint_changes import JointStep, StepKind
@@ -76,10 +78,22 @@ CREATE_TABLE_SCHEMA: Final = pa.schema(
 )
 """``schema`` is an encapsulated IPC schema message, as `pyarrow.Schema.serialize` makes it. From ``compression`` on these are
 the fields of `marble.model.table_options.TableOptions`, with an empty text for None; each of ``merge_columns`` has its operator.
-``keep_before`` and ``metadata`` are in the schema's metadata, under the keys below."""
+The other options are in the schema's metadata, under the keys below."""
 
 _KEEP_BEFORE: Final = b"marble.keep_before"
 _METADATA: Final = b"marble.metadata"
+_MORE_OPTIONS: Final = b"marble.options"
+
+
+class _MoreOptions(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
+    """As JSON under `_MORE_OPTIONS`, unless all are as by default."""
+
+    ttl_watermark: bool = False
+    nullable_key: tuple[str, ...] = ()
+    explicit_partitions: bool = False
+    append_only: bool = False
+    queue_bytes_max: int = 0
+
 
 _VOTERS: Final = pa.list_(_column("item", pa.list_(_column("item", pa.uint32()))))
 
@@ -214,6 +228,8 @@ LEASE_SCHEMA: Final = pa.schema(
 RANGE_SCHEMA: Final = pa.schema([_column("lower", pa.binary()), pa.field("upper", pa.binary())])
 """The keys from ``lower`` on and before ``upper``, as `marble._core.rows.KeyCodec` encodes them. ``upper`` null: to the end."""
 
+WATERMARK_SCHEMA: Final = pa.schema([_column("time_us", pa.int64())])
+
 BOUND_BYTES_MAX: Final = 256 * 1024
 """Of one end of a range."""
 
@@ -230,7 +246,8 @@ CONDITIONAL_SCHEMA: Final = pa.schema(
 ``since`` is the index of an UNCHANGED. Then operations, as in a TRANSACTION, if there are any.
 
 In an ADJUSTMENT conditions may be of any kind and stand between operations, or there may be none. Operations may be ADD: one key,
-and behind it what is added to each of ``columns``, as `addend_field` says."""
+and behind it what is added to each of ``columns``, as `addend_field` says. Or UPDATE: keys, and behind them the values of
+``columns``. Or WATERMARK: one row of `WATERMARK_SCHEMA`."""
 
 STEP_SCHEMA: Final = pa.schema(
     [
@@ -250,7 +267,12 @@ TRANSACTION_OPERATIONS_MAX: Final = 4096
 OPERATION_KINDS: Final = (EntryKind.WRITE, EntryKind.DELETE, EntryKind.DELETE_RANGE)
 """What a transaction may consist of."""
 
-_OPERATIONS_OF: Final = dict.fromkeys((EntryKind.ADJUSTMENT, EntryKind.JOINT), (*OPERATION_KINDS, EntryKind.ADD))
+COLUMN_KINDS: Final = (EntryKind.ADD, EntryKind.UPDATE)
+"""Operations that name the columns which they change."""
+
+_OPERATIONS_OF: Final = dict.fromkeys(
+    (EntryKind.ADJUSTMENT, EntryKind.JOINT), (*OPERATION_KINDS, *COLUMN_KINDS, EntryKind.WATERMARK)
+)
 """By kind of the entry, where others may be in it."""
 
 _CONDITION_KINDS: Final = {
@@ -284,7 +306,7 @@ class Condition:
 class Operation:
     """One of several in a transaction: ``payload`` is that of an entry of ``kind``, one of `OPERATION_KINDS`.
 
-    Or it is an ADD, to ``columns``; see `CONDITIONAL_SCHEMA`. ``others`` are as those of a `Condition`.
+    Or it is one that only an ADJUSTMENT has; see `CONDITIONAL_SCHEMA`. ``others`` are as those of a `Condition`.
     """
 
     kind: EntryKind
@@ -303,7 +325,7 @@ def gathered[P: (Condition, Operation, Condition | Operation)](parts: Sequence[P
     start = 0
     while start < len(parts):
         first, end = parts[start], start + 1
-        if first.kind not in OPERATION_KINDS:
+        if first.kind is EntryKind.ADD or isinstance(first, Condition):
             while end < len(parts) and _asked(parts[end]) == _asked(first):
                 end += 1
         found.append(
@@ -330,7 +352,7 @@ def encode_create_table(
     check_options(name, schema, key, options)
     row = {
         "name": name,
-        "schema": _encode_schema(schema, options.metadata, options.keep_before),
+        "schema": _encode_schema(schema, options.metadata, options),
         "key": list(key),
         "compression": options.compression or "",
         "ttl_column": options.ttl_column or "",
@@ -342,8 +364,12 @@ def encode_create_table(
     return encode_payload(pa.RecordBatch.from_pylist([row], CREATE_TABLE_SCHEMA))
 
 
-def _encode_schema(schema: pa.Schema, metadata: Metadata, keep_before: bool = False) -> bytes:
-    marks = ({_KEEP_BEFORE: b"1"} if keep_before else {}) | ({_METADATA: encode_metadata(metadata)} if metadata else {})
+def _encode_schema(schema: pa.Schema, metadata: Metadata, options: TableOptions = DEFAULT_OPTIONS) -> bytes:
+    marks = {_KEEP_BEFORE: b"1"} if options.keep_before else {}
+    if metadata:
+        marks[_METADATA] = encode_metadata(metadata)
+    if (more := msgspec.convert(options, _MoreOptions, from_attributes=True)) != _MoreOptions():
+        marks[_MORE_OPTIONS] = msgspec.json.encode(more)
     return bytes((schema.with_metadata(marks) if marks else schema).serialize())
 
 
@@ -542,9 +568,13 @@ def _encode_parts(parts: Sequence[_Part], *, conditional: bool) -> pa.Buffer:
 def operation_of(change: TableChange) -> Operation:
     """`change` as it stands in a transaction. Raises UsageError if a bound of its range is too long."""
     batch = change.batch
+    if change.kind is EntryKind.WATERMARK:
+        return Operation(
+            change.kind, change.table.id, encode_rows(batch_of_columns([[change.watermark_us]], WATERMARK_SCHEMA))
+        )
     if batch is None:
         return Operation(change.kind, change.table.id, encode_range(change.lower or b"", change.upper))
-    columns = tuple(batch.schema.names[len(change.table.key) :]) if change.kind is EntryKind.ADD else ()
+    columns = tuple(batch.schema.names[len(change.table.key) :]) if change.kind in COLUMN_KINDS else ()
     return Operation(change.kind, change.table.id, encode_rows(batch), columns)
 
 
@@ -573,12 +603,13 @@ def encode_together(
             parts.append((part.kind, part.table.id, part.batch, columns, part.since))
             if part.after or part.kind > ConditionKind.UNCHANGED:
                 kind = EntryKind.ADJUSTMENT
-        elif part.kind is EntryKind.ADD:
+        elif part.kind in COLUMN_KINDS:
             kind = EntryKind.ADJUSTMENT
             parts.append((part.kind, part.table.id, part.batch, len(part.table.key), 0))
         elif part.batch is not None:
             parts.append((part.kind, part.table.id, part.batch, (), 0))
         else:
+            kind = EntryKind.ADJUSTMENT if part.kind is EntryKind.WATERMARK else kind
             operation = operation_of(part)
             parts.append((operation.kind, operation.table, operation.payload, (), 0))
     if step is not None:
@@ -669,7 +700,7 @@ def decode_conditional(
         elif not conditions and entry is EntryKind.CONDITIONAL:
             raise UsageError(f"{what}: there are no conditions")
         elif number in _OPERATIONS_OF.get(entry, OPERATION_KINDS):
-            operations.append(Operation(EntryKind(number), table, data, tuple(names) * (number == EntryKind.ADD)))
+            operations.append(Operation(EntryKind(number), table, data, tuple(names) * (number in COLUMN_KINDS)))
         else:
             raise UsageError(f"{what}: operation {len(operations)} is not one that a transaction may have")
     return conditions, operations
@@ -775,6 +806,31 @@ def decode_addition(operation: Operation, table: TableInfo) -> tuple[pa.RecordBa
     return keys, batch.select(operation.columns)
 
 
+def decode_update(operation: Operation, table: TableInfo) -> tuple[pa.RecordBatch, pa.RecordBatch]:
+    """The keys in an UPDATE, and their new values."""
+    what = f"table {table.name!r}: an update"
+    _check_names(operation.columns, table, what)
+    if not operation.columns:
+        raise UsageError(f"{what} names no column")
+    fields = [settable_field(table, name).with_nullable(True) for name in operation.columns]
+    batch = _decode(operation.payload, pa.schema([*table.key_schema, *fields]), what)
+    check_keys(keys := batch.select(range(len(table.key))), table)
+    return keys, batch.select(operation.columns)
+
+
+def decode_watermark(data: pa.Buffer, table: TableInfo) -> int:
+    """The time in a WATERMARK, in microseconds since 1970."""
+    time_us: int = _decode_row(data, WATERMARK_SCHEMA, f"table {table.name!r}: a watermark")["time_us"]
+    check_watermark(table)
+    return time_us
+
+
+def check_watermark(table: TableInfo) -> None:
+    """Raise UsageError if `table` has none."""
+    if not table.options.ttl_watermark:
+        raise UsageError(f"table {table.name!r} has no watermark: create it with a ttl and ttl_clock='watermark'")
+
+
 def _check_names(columns: Sequence[str], table: TableInfo, what: str) -> None:
     unknown = [name for name in columns if name not in table.schema.names]
     if unknown or len(set(columns)) < len(columns):
@@ -787,7 +843,11 @@ def check_operation(operation: Operation, table: TableInfo) -> None:
         decode_rows(operation.payload, table)
     elif operation.kind is EntryKind.ADD:
         decode_addition(operation, table)
-    elif operation.kind is EntryKind.DELETE:
+    elif operation.kind is EntryKind.UPDATE:
+        decode_update(operation, table)
+    elif operation.kind is EntryKind.WATERMARK:
+        decode_watermark(operation.payload, table)
+    elif operation.kind in (EntryKind.DELETE, EntryKind.EXPIRE):
         decode_keys(operation.payload, table)
     else:
         decode_range(operation.payload)
@@ -805,7 +865,10 @@ def decode_create_table(payload: pa.Buffer) -> tuple[str, pa.Schema, tuple[str, 
     try:
         given = _decode_schema(row["schema"], f"table {name!a}")
         keep_before = (given.metadata or {}).get(_KEEP_BEFORE) == b"1"
+        more = msgspec.json.decode((given.metadata or {}).get(_MORE_OPTIONS, b"{}"), type=_MoreOptions)
         schema, key = check_table(name, given, key)
+    except msgspec.DecodeError:
+        raise UsageError(f"table {name!a} has options that this version of marble does not know") from None
     except pa.ArrowException, OSError, UnicodeDecodeError:
         raise UsageError(f"table {name!a}: its schema is not an Arrow IPC schema message") from None
     columns, operators = row["merge_columns"], row["merge_operators"]
@@ -820,6 +883,7 @@ def decode_create_table(payload: pa.Buffer) -> tuple[str, pa.Schema, tuple[str, 
         merge,
         keep_before,
         _metadata_in(given),
+        **msgspec.structs.asdict(more),
     )
     return name, schema, key, check_options(name, schema, key, options)
 

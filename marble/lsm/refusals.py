@@ -21,7 +21,7 @@ from marble.model.decimals import decimal_of
 from marble.model.joint_changes import StepKind
 from marble.model.key_ranges import moved
 from marble.model.leases import LEASES, HeldLease
-from marble.model.schema import TableInfo
+from marble.model.schema import TableInfo, empty_row
 from marble.types import EntryKind
 
 
@@ -48,6 +48,7 @@ _USAGE: Final = {
     "default_too_large": "the default of a column takes more than 2 GiB in {number:,} rows: write fewer at a time",
     "rows_too_large": "{table}: the rows of these keys have more than 2 GiB in one column: take fewer keys at a time",
     "merge_too_large": "{table}: too much for one column in the rows to merge: write fewer at a time",
+    "required": "{table}: column {column!r} must not be null: an update that makes a new row must give it a value",
     "sum_overflow": "{table}, column {column!r}: a sum is too large for {stored_as}",
     "list_too_long": "{table}, column {column!r}: a list that is appended to has at most {number:,} items: delete the row first",
     "lists_too_large": "{table}, column {column!r}: {number:,} bytes in lists after one write: write fewer rows at a time",
@@ -150,6 +151,8 @@ def _error(refusal: Refusal, part: Part, position: int, info: TableInfo) -> Marb
             return failed(position, info, keys, refusal.stored, _why_failed(refusal, part, info))
         case "addition_overflow":
             raise _addition_overflow(refusal, info)
+        case "empty_row":
+            raise empty_row(info, "an updated row")
         case "malformed" | "unfit_for_floats":
             _validate(refusal, part, info)
             raise UsageError(f"table {info.name!r}: the rows or keys are not valid")

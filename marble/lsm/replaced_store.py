@@ -1,10 +1,13 @@
 """Keeps before-images, the rows that changes replaced, for as long as the log has their entries.
 
-Tables with ``keep_before`` have them, in the columns of `TableInfo.lookup_schema`. A null key means that there was no row.
+Tables with ``keep_before`` have them, in the columns of `TableInfo.lookup_schema`. A row of nulls means that there was none.
 
-- A write or a delete has one for each of its rows. A repeated key has what its previous row left.
+- A write, an update or a delete has one for each of its rows. A repeated key has what its previous row left.
 - A merging write has one for each distinct key: first those that existed, then nulls.
 - A range delete has all rows of the range, and then one null.
+- Expired rows that an entry deletes or overwrites are kept apart, under `EXPIRY`. To the operation itself they are missing.
+
+Every table also keeps here, under `UPDATED`, the whole row that each row of an update left.
 
 They lie in *parts*, each of a range of entries. A part is written to a file of its own before a snapshot that covers it, as
 `marble.lsm.outcomes` are, and read again when somebody asks for it. So a snapshot writes what is new, and memory holds little more.

@@ -24,8 +24,9 @@ files       id of the table  rows of `marble.model.machine.FILES_SCHEMA`: the fi
 rows        id of the table  rows of that table that are in no file, in key order, as in a WRITE; any number of pieces
 written     id of the table  rows of `WRITTEN_SCHEMA`, one for each of the rows just before; only with a level
 deleted     id of the table  keys that files may have and the table has not, as in a DELETE; any number of pieces
-before      id of the table  its definition again; only while a staged transaction has it. Then ``files``, ``rows``, ``written``
-                             and ``deleted`` follow again, as they were at its BEGIN
+watermark   id of the table  one row of `marble.lsm.payload.WATERMARK_SCHEMA`; only if its rows expire by one
+before      id of the table  its definition again; only while a staged transaction has it. Then the sections from ``files``
+                             to ``watermark`` follow again, as they were at its BEGIN
 sessions    0                rows of `marble.model.sessions.SESSIONS_SCHEMA`; any number of pieces
 leases      0                rows of `marble.model.leases.STATE_SCHEMA`, if there are any
 joint       0                rows of `marble.lsm.joint_changes.STATE_SCHEMA`; any number of pieces
@@ -112,6 +113,7 @@ _OF_TABLE: Final = (
     "rows",
     "written",
     "deleted",
+    "watermark",
     "before",
 )
 _FOLLOWS: Final = {
@@ -131,6 +133,7 @@ _FOLLOWS: Final = {
     "rows": ("table", "altered", "span", "index", "promised", "before", FILES, "rows", "written"),
     "written": ("rows",),
     "deleted": _OF_TABLE,
+    "watermark": _OF_TABLE,
     "before": _OF_TABLE[:-1],
     "sessions": (*_HEAD, *_OF_TABLE, "sessions"),
     "leases": (*_HEAD, *_OF_TABLE, "sessions"),
@@ -278,6 +281,7 @@ class TableState:
             yield from self._contents(info, Levels(), [data])
         else:  # If some memtables were frozen, all that was in memory has gone into a file just now.
             yield from self._contents(info, self.levels[info.id], [] if data.below.frozen else [data.active])
+            yield from _watermark(info, data)
 
     def _before(self, info: TableInfo) -> Iterator[pa.RecordBatch]:
         data = self.staging.before.get(info.origin)
@@ -289,6 +293,7 @@ class TableState:
         else:
             memtables = [data.active, *(each.snapshot for each in data.below.frozen)]
             yield from self._contents(info, data.below.levels, memtables)
+            yield from _watermark(info, data)
 
     def _contents(self, info: TableInfo, levels: Levels, memtables: Sequence[Snapshot]) -> Iterator[pa.RecordBatch]:
         if levels:
@@ -312,6 +317,12 @@ class TableState:
                 written = pa.RecordBatch.from_arrays([indexes.slice(start, part.num_rows)], schema=WRITTEN_SCHEMA)
                 yield _piece("written", info.id, encode_payload(written))
             start += part.num_rows
+
+
+def _watermark(info: TableInfo, data: TableData) -> Iterator[pa.RecordBatch]:
+    if info.options.ttl_watermark:
+        row = pa.record_batch([[data.watermark_us]], payload.WATERMARK_SCHEMA)
+        yield _piece("watermark", info.id, encode_payload(row))
 
 
 def _files(levels: Levels) -> Iterator[pa.RecordBatch]:
@@ -437,6 +448,8 @@ class _Builder:
             self.take_preference(table, data)
         elif section in (FILES, "rows", "written", "deleted"):
             self.take_contents(section, table, data)
+        elif section == "watermark":
+            self.tree().writer.watermark_us = payload.decode_watermark(data, self.last(table, "the watermark"))
         elif section == "before":
             self.last(table, "the former rows")
             self.tree()

@@ -8,7 +8,6 @@ Rule 3: a file that turned out to be damaged is left alone: nothing is made from
 
 from __future__ import annotations
 
-import math
 import threading
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -17,7 +16,8 @@ from functools import partial
 from typing import Final
 
 from marble.errors import CorruptionError
-from marble.lsm.compaction import CompactionPolicy, Plan, backlog_bytes, merged, next_change, plan_compaction
+from marble.lsm.compaction import CompactionPolicy, Plan, backlog_bytes, merged, plan_compaction
+from marble.lsm.expiry import Swept
 from marble.lsm.files import TableFile, TableFiles
 from marble.lsm.indexes import IndexShape
 from marble.lsm.levels import Levels
@@ -26,7 +26,6 @@ from marble.lsm.tree import ImmutableLayers, TableData, Tree, memtable_versions
 from marble.memory import FreedMemory
 from marble.model.machine import Pace
 from marble.model.schema import TableInfo
-from marble.model.table_options import expired_until, expiry_us
 
 INLINE_TABLE_BYTES_MAX: Final = 64 * 1024
 """A table with less in memory is not worth a file: its rows go into the snapshot, and stay in memory."""
@@ -123,16 +122,12 @@ class Store:
         finally:
             self.files.release(file.name for files in written.values() for file in files)
 
-    def plan(self, trees: Iterable[Tree], time_us: int) -> CompactionTask | IndexTask | None:
+    def plan(self, trees: Iterable[Tree], swept: Mapping[int, Swept]) -> CompactionTask | IndexTask | None:
         """What to compact next in `trees`, if anything: in that first which has most files in level 0. Else, which file lacks an index."""
         trees = sorted(trees, key=lambda tree: (-len(tree.below.levels[0]), tree.info.id))
         for tree in trees:
-            info = tree.info
-            until = expired_until(info.schema, info.options, time_us)
-            compressed = info.options.compression is not None
-            plan = plan_compaction(tree.below.levels, self.policy.compaction, until, self.damaged, compressed)
-            if plan is not None:
-                return CompactionTask(self, tree, plan, until)
+            if (task := self._plan(tree, swept.get(tree.info.origin))) is not None:
+                return task
         for tree in trees:
             for shape in tree.shapes:
                 for file in tree.below.levels:
@@ -140,18 +135,12 @@ class Store:
                         return IndexTask(self, file, shape)
         return None
 
-    def next_expiry_us(self, trees: Iterable[Tree], time_us: int) -> float:
-        """When rows that live for a time give something to do next; infinite if none will.
-
-        What could be done by `time_us` is not counted again: it was planned.
-        """
-        found = [math.inf]
-        for tree in trees:
-            schema, options = tree.info.schema, tree.info.options
-            until = expired_until(schema, options, time_us)
-            if until is not None and (end := next_change(tree.below.levels, self.policy.compaction, until)) is not None:
-                found.append(expiry_us(schema, options, end))
-        return min(found)
+    def _plan(self, tree: Tree, swept: Swept | None) -> CompactionTask | None:
+        until, compressed = None if swept is None else swept.until, tree.info.options.compression is not None
+        plan = plan_compaction(tree.below.levels, self.policy.compaction, until, self.damaged, compressed)
+        if plan is not None and swept is not None and any(file.last_index > swept.index for file in plan.files):
+            return self._plan(tree, None)  # Rows that were written since may have expired already.
+        return None if plan is None else CompactionTask(self, tree, plan, until)
 
     def backlog_bytes(self, levels: Levels) -> int:
         """What should have been compacted long ago."""

@@ -35,7 +35,7 @@ from marble.lsm.files import TableFile, Versions
 from marble.lsm.indexes import IndexShape, MemoryIndex, entries_for, keys_in, shapes_of
 from marble.lsm.levels import Levels
 from marble.lsm.view import TableView
-from marble.model.alteration import mapping
+from marble.model.alteration import default_of, mapping
 from marble.model.requests import EntryRanges
 from marble.model.schema import TableInfo
 from marble.model.table_options import expired_until
@@ -136,13 +136,21 @@ class TableData:
         What lay below it.
     shapes, entries
         The table's indexes, and by their ids the entries of the memtable.
+    watermark_us
+        The table's watermark.
     """
 
-    __slots__ = ("__weakref__", "_nbytes", "_reader", "active", "below", "entries", "shapes")
+    __slots__ = ("__weakref__", "_nbytes", "_reader", "active", "below", "entries", "shapes", "watermark_us")
 
     def __init__(
-        self, active: Snapshot, below: ImmutableLayers, shapes: Sequence[IndexShape], entries: Mapping[str, Snapshot]
+        self,
+        active: Snapshot,
+        below: ImmutableLayers,
+        shapes: Sequence[IndexShape],
+        entries: Mapping[str, Snapshot],
+        watermark_us: int,
     ) -> None:
+        self.watermark_us = watermark_us
         self.active = active
         self.below = below
         self.shapes = shapes
@@ -150,10 +158,10 @@ class TableData:
         self._reader: Reader | None = None
         self._nbytes: int | None = None
 
-    def with_memtables(self, snapshots: Sequence[Snapshot]) -> TableData:
+    def with_memtables(self, snapshots: Sequence[Snapshot], watermark_us: int) -> TableData:
         """A later state with the same layers: that of the memtable, and then of the entries of each index."""
         entries = dict(zip(self.entries, snapshots[1:], strict=True)) if self.entries else self.entries
-        return TableData(snapshots[0], self.below, self.shapes, entries)
+        return TableData(snapshots[0], self.below, self.shapes, entries, watermark_us)
 
     @property
     def nbytes(self) -> int:
@@ -202,6 +210,14 @@ class TableData:
                 _log.warning("table %r does without an index until its file is rebuilt: %s", info.name, error)
                 self.below.forget_index(each.index, error)
         return None
+
+
+def expired_in(info: TableInfo, data: Snapshot | TableData, time_us: int) -> int | None:
+    """As `expired_until`, by the table's own clock: its watermark in `data`, or else `time_us`."""
+    if info.options.ttl_watermark:
+        assert isinstance(data, TableData)
+        time_us = data.watermark_us
+    return expired_until(info.schema, info.options, time_us)
 
 
 def files_reader(levels: Levels) -> Reader:
@@ -287,7 +303,7 @@ class Tree:
         self.writer.define(
             self.checked,
             info.origin,
-            info.lookup_schema,
+            pa.record_batch([default_of(info, field) for field in schema], schema=info.lookup_schema),
             readable=None if span is None else (span.lower, span.lower if span.closed else span.upper),
             integer_limits=limits,
             before_limits=before_limits if info.options.keep_before else None,
@@ -313,9 +329,9 @@ class Tree:
     def data(self) -> Snapshot | TableData:
         """The rows as of now."""
         snapshot = self._memtable.snapshot()
-        if not self._stored and not self._indexes:
+        if not (self._stored or self._indexes or self.info.options.ttl_watermark):
             return snapshot
-        return TableData(snapshot, self._rest, self.shapes, self._entries())
+        return TableData(snapshot, self._rest, self.shapes, self._entries(), self.writer.watermark_us)
 
     def _entries(self) -> dict[str, Snapshot]:
         return {id_: index.snapshot() for id_, index in self._indexes.items()}
@@ -323,7 +339,7 @@ class Tree:
     def view(self, index: int, time_us: int | None) -> TableView:
         """The rows as of now, called the state after entry `index`, that live at `time_us`; None: all."""
         data = self.data()
-        until = None if time_us is None else expired_until(self.info.schema, self.info.options, time_us)
+        until = None if time_us is None else expired_in(self.info, data, time_us)
         return TableView(index, self.info, data.reader if isinstance(data, TableData) else data, until)
 
     def write(self, rows: pa.RecordBatch, index: int) -> int:
@@ -379,6 +395,7 @@ class Tree:
         active = shown(self._memtable.snapshot())
         tree._memtable = Memtable.resumed(active, keep_tombstones=self._stored)
         tree.writer.memory_bytes = self.memory_bytes and max(self.memory_bytes, active.bytes_about)
+        tree.writer.watermark_us = self.writer.watermark_us
         frozen = [(shown(each.snapshot), each.nbytes) for each in below.frozen]
         tree.below = ImmutableLayers(
             tuple(
@@ -398,6 +415,7 @@ class Tree:
         tree.writer.memory_bytes = active.entry_count and active.bytes_about
         if isinstance(data, TableData):
             tree.below = ImmutableLayers(data.below.frozen, data.below.levels)
+            tree.writer.watermark_us = data.watermark_us
         tree._index()
         return tree
 

@@ -114,7 +114,7 @@ class TableView:
         -------
         pyarrow.RecordBatch
             Schema ``info.lookup_schema``; one row for each key, in their order. Where there is no such row, every
-            column is null, the key columns too: that is how to tell, since a key is never null.
+            column is null, the key columns too: see `marble.model.schema.found_rows`.
 
         Raises
         ------

@@ -1,4 +1,4 @@
-"""Which columns a transaction can add to, and the type of the addend."""
+"""Which columns a transaction can add to or set, and the type of an addend."""
 
 from __future__ import annotations
 
@@ -16,15 +16,23 @@ def addend_type(type_: pa.DataType) -> pa.DataType | None:
     return type_ if pt.is_float32(type_) or pt.is_float64(type_) or pt.is_decimal(type_) else None
 
 
+def settable_field(table: TableInfo, name: str) -> pa.Field:
+    """Column `name` of `table`. Raises UsageError if it cannot be changed in a stored row."""
+    where = f"table {table.name!r}"
+    if table.options.merge:
+        raise UsageError(f"{where} has merge operators: write what is to be merged in place of changing a column")
+    if table.options.append_only:
+        raise UsageError(f"{where} is append-only, so its rows cannot be changed")
+    if name in table.key or name in table.options.filled:
+        what = "is in the key, which names the row" if name in table.key else "is filled by marble itself"
+        raise UsageError(f"{where}: column {name!r} cannot be changed, since it {what}")
+    return table.schema.field(name)
+
+
 def addend_field(table: TableInfo, name: str) -> pa.Field:
     """What is added to column `name` of `table`. Raises UsageError if nothing can be."""
     where = f"table {table.name!r}"
-    if table.options.merge:
-        raise UsageError(f"{where} has merge operators: write what is to be merged in place of adding to a column")
-    if name in table.key or name in table.options.filled:
-        what = "is in the key, which names the row" if name in table.key else "is filled by marble itself"
-        raise UsageError(f"{where}: nothing can be added to column {name!r}, which {what}")
-    type_ = addend_type(table.schema.field(name).type)
+    type_ = addend_type(settable_field(table, name).type)
     if type_ is None:
         raise UsageError(
             f"{where}: column {name!r} is {table.schema.field(name).type}: add to integers, float32, float64 and decimals"

@@ -116,6 +116,9 @@ def _check(table: TableInfo, change: Alteration, where: str, floats: bool, agree
     for name in change.drop:
         if name in dict(change.rename) or name in change.widen.names:
             raise UsageError(f"{where}: column {name!r} is dropped: it has no other name or type")
+    stays_required = any(not field.nullable for field in table.schema if field.name not in touched)
+    if table.options.nullable_key == table.key and change.drop and not stays_required:
+        raise UsageError(f"{where}: the row with a null key could be left without any value: {_anew('the table')}")
     lives_by = table.options.ttl_column
     if lives_by is not None and lives_by in (*change.drop, *change.widen.names):
         raise UsageError(f"{where}: rows live by column {lives_by!r}, which can only be renamed: {_anew('the table')}")

@@ -20,11 +20,18 @@ from marble.errors import UsageError
 METADATA_BYTES_MAX: Final = 1 << 20
 """Of all keys and values of one table. pandas describes 1,024 columns in an eighth of that."""
 
+NULLABLE_KEY: Final = b"marble.nullable_key"
+"""Marks the field of a key column that may be null, for the key codec. It follows from the table's options, and is no user's metadata."""
+
 type Path = tuple[str, ...]
 """Empty for the schema, else a column and the names of the nested fields below it."""
 
 type Metadata = tuple[tuple[Path, bytes, bytes], ...]
 """Path, key and value of each item."""
+
+
+def is_nullable_key(field: pa.Field) -> bool:
+    return NULLABLE_KEY in (field.metadata or ())
 
 
 def metadata_of(schema: pa.Schema) -> Metadata:
@@ -40,7 +47,7 @@ def _of_field(field: pa.Field, above: Path) -> Iterator[tuple[Path, bytes, bytes
 
 
 def _items(path: Path, metadata: Mapping[bytes, bytes] | None) -> Iterator[tuple[Path, bytes, bytes]]:
-    return ((path, key, value) for key, value in (metadata or {}).items())
+    return ((path, key, value) for key, value in (metadata or {}).items() if key != NULLABLE_KEY)
 
 
 def _children(type_: pa.DataType) -> list[pa.Field]:

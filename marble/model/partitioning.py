@@ -58,6 +58,18 @@ ranges: Final = Ranges()
 
 
 @dataclass(frozen=True, slots=True)
+class Explicit:
+    """What `explicit` returns."""
+
+    column: str
+
+
+def explicit(column: str) -> Explicit:
+    """For ``partition_by``: this integer column of the key holds the number of each row's partition, counted from 0."""
+    return Explicit(column)
+
+
+@dataclass(frozen=True, slots=True)
 class Division:
     """What is wanted of a new table: so many partitions, ``by`` these columns of its key, each on ``replicas`` nodes.
 

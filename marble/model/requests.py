@@ -94,13 +94,13 @@ class TableChange:
     Attributes
     ----------
     kind
-        WRITE, DELETE or DELETE_RANGE.
+        WRITE, DELETE, DELETE_RANGE, ADD, UPDATE or WATERMARK.
     batch
-        Rows of the table's schema, or keys of its key schema; None for a range.
+        Rows of the table's schema; or its key columns, and those to add to or set. None for a range or a watermark.
     lower, upper
         The range: ``lower <= key < upper``, encoded; None is no bound.
     partition
-        The one in which the range is deleted; None: all.
+        The one in which the range is deleted, or the watermark advances; None: all.
     apart
         Each partition may delete its part of the range by itself: it is no transaction.
     """
@@ -112,6 +112,7 @@ class TableChange:
     upper: bytes | None = None
     partition: int | None = None
     apart: bool = False
+    watermark_us: int = 0
 
 
 @dataclass(slots=True, eq=False)

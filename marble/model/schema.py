@@ -11,6 +11,7 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import difflib
+import functools
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ import pyarrow.types as pt
 from marble.errors import UsageError, check
 from marble.model.joint_changes import HeldPart
 from marble.model.key_ranges import KeySpan
+from marble.model.metadata import NULLABLE_KEY, is_nullable_key
 from marble.model.partitioning import Partitioning, group_of
 from marble.model.selection import without_nulls
 from marble.model.table_options import DEFAULT_OPTIONS, TableOptions
@@ -133,7 +135,7 @@ class TableInfo:
     Attributes
     ----------
     schema, key
-        The columns, without metadata; names of the key columns, in the order in which rows are sorted.
+        The columns, without users' metadata; names of the key columns, in the order in which rows are sorted.
     local
         Whether it is this process's own: known here, and no part of what is replicated.
     lineage
@@ -172,6 +174,8 @@ class TableInfo:
         def keep(name: str, value: object) -> None:
             object.__setattr__(self, name, value)
 
+        for place in map(self.schema.get_field_index, self.options.nullable_key):
+            keep("schema", self.schema.set(place, self.schema.field(place).with_metadata({NULLABLE_KEY: b""})))
         keep("key_schema", pa.schema([self.schema.field(name) for name in self.key]))
         keep("lookup_schema", pa.schema([field.with_nullable(True) for field in self.schema]))
         # Apply goes through many small batches: it passes over columns that may hold anything, and a count of nulls
@@ -233,6 +237,14 @@ class TableInfo:
     def same_definition(self, schema: pa.Schema, key: Sequence[str], options: TableOptions = DEFAULT_OPTIONS) -> bool:
         """Whether `schema`, `key` (as `check_table` returned them) and `options` are those of this table."""
         return (self.key, self.options) == (tuple(key), options) and bool(self.schema.equals(schema))
+
+
+def found_rows(rows: pa.RecordBatch, table: TableInfo) -> pa.BooleanArray:
+    """Which of `rows`, the answers to a look-up with all columns, exist. A missing row has nothing but nulls."""
+    for name in table.key:
+        if name not in table.options.nullable_key:
+            return rows.column(name).is_valid()
+    return functools.reduce(pc.or_, (column.is_valid() for column in rows.columns))
 
 
 def expired_rows(batch: pa.RecordBatch, info: TableInfo, until: int) -> pa.BooleanArray:
@@ -358,7 +370,9 @@ def _check_key(name: str, schema: pa.Schema, key: Sequence[str]) -> tuple[str, .
     if isinstance(key, str) or not isinstance(key, Sequence) or not all(isinstance(column, str) for column in key):
         raise UsageError(f"table {name!r}: the key must be a list of column names such as ['id'], got {shown(key)}")
     if not key:
-        raise UsageError(f"table {name!r}: name at least one key column, e.g. key=[{schema.names[0]!r}]")
+        raise UsageError(
+            f"table {name!r}: name at least one key column, e.g. key=[{schema.names[0]!r}], or give key=None for an append-only table"
+        )
     if len(set(key)) < len(key):
         raise UsageError(f"table {name!r}: a column stands twice in the key {shown(list(key))}")
     for column in key:
@@ -498,6 +512,15 @@ def check_rows(batch: pa.RecordBatch, table: TableInfo) -> None:
         column = batch.column(position)
         if look or column.null_count:
             _check_column(column, field, table)
+    if table.options.nullable_key and (exist := found_rows(batch, table)).false_count:
+        raise empty_row(table, f"row {_first(pc.invert(exist))}")
+
+
+def empty_row(table: TableInfo, row: str) -> UsageError:
+    return UsageError(
+        f"table {table.name!r}: {row} is null in every column, which is how reads report a missing row: give it a value, or add a "
+        "column such as a count"
+    )
 
 
 def check_keys(batch: pa.RecordBatch, table: TableInfo) -> None:
@@ -511,8 +534,8 @@ def _check_column(column: pa.Array, field: pa.Field, table: TableInfo) -> None:
         return UsageError(f"table {table.name!r}: column {field.name!r} {what} in row {_first(mask)}: {advice}")
 
     if field.name in table.key:
-        if column.null_count:
-            raise wrong("is in the key and is null", column.is_null(), "a key has no nulls")
+        if column.null_count and not is_nullable_key(field):
+            raise wrong("is in the key and is null", column.is_null(), "a key has no nulls, except in nullable_key")
         if pt.is_floating(field.type) and pc.any(column.is_nan()).as_py():
             raise wrong("is in the key and is NaN", column.is_nan(), "NaN has no order")
     elif not field.nullable and column.null_count:

@@ -24,6 +24,11 @@ KEEP_OPERATORS: Final = ("keep_first", "keep_largest", "keep_smallest")
 MERGE_OPERATORS: Final = ("sum", "min", "max", "count", "append", "last", "bit_or", *KEEP_OPERATORS)
 """What a write does to a value that is there already; see `marble.lsm.merge`."""
 
+POSITION: Final = pa.schema([pa.field(name, pa.int64(), nullable=False) for name in ("_index", "_row")])
+"""The columns that end the key of an append-only table: the log index of a row's entry, and the row's place in that entry."""
+
+QUEUE_BYTES_MIN: Final = 1 << 16
+
 _COMPRESSIONS: Final = (None, "lz4", "zstd")
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
@@ -39,6 +44,11 @@ class TableOptions:
     - ``merge``: pairs of column and one of `MERGE_OPERATORS`, in the order of the columns. None at all: a row replaces the one
       with its key.
     - ``keep_before``: what each change replaced is kept for who follows the table.
+    - ``ttl_watermark``: the table's watermark takes the place of these times.
+    - ``nullable_key``: the key columns that may be null, in key order.
+    - ``explicit_partitions``: the one column that the table is partitioned by holds the partition's number.
+    - ``append_only``: the key ends with `POSITION`, which the applier sets.
+    - ``queue_bytes_max``: if not 0, the table is a queue with this quota in each partition: see `marble.model.queues`.
     - ``metadata``: of the schema and its fields. Two definitions that differ only in it are the same.
     """
 
@@ -49,12 +59,23 @@ class TableOptions:
     merge: tuple[tuple[str, str], ...] = ()
     keep_before: bool = False
     metadata: Metadata = field(default=(), compare=False, repr=False)
+    ttl_watermark: bool = False
+    nullable_key: tuple[str, ...] = ()
+    explicit_partitions: bool = False
+    append_only: bool = False
+    queue_bytes_max: int = 0
+
+    @property
+    def accumulates(self) -> bool:
+        """Whether a write adds to what is there, so that repeating it changes the table."""
+        return bool(self.merge) or self.append_only
 
     @property
     def filled(self) -> tuple[str, ...]:
         """The columns whose values apply makes: what a writer gives for them does not count."""
         counted = tuple(column for column, operator in self.merge if operator == "count")
-        return (*counted, self.ttl_column) if self.ttl_stamped and self.ttl_column is not None else counted
+        made = tuple(POSITION.names) if self.append_only else counted
+        return (*made, self.ttl_column) if self.ttl_stamped and self.ttl_column is not None else made
 
 
 DEFAULT_OPTIONS: Final = TableOptions()
@@ -76,18 +97,65 @@ def check_options(name: str, schema: pa.Schema, key: Sequence[str], options: Tab
     check_metadata(name, options.metadata)
     _check_merge(where, schema, key, options.merge)
     _check_ttl(where, schema, key, options)
-    if options.keep_before and options.ttl_column is not None:
-        raise UsageError(
-            f"{where}: keep_before and a ttl do not go together, since expiry produces no changes: delete old rows with "
-            "delete_range()"
-        )
+    _check_nullable_key(where, schema, key, options.nullable_key)
+    _check_append_only(where, schema, key, options)
     return options
+
+
+def check_layout(
+    name: str, schema: pa.Schema, options: TableOptions, by: Sequence[str], count: int, is_ranged: bool
+) -> None:
+    """Raise UsageError unless a table with these `options` can have `count` partitions, `by` these columns."""
+    where = f"table {name!r}"
+    if options.append_only and not options.explicit_partitions:
+        raise needs_explicit(name)
+    if options.ttl_watermark and is_ranged:
+        raise UsageError(
+            f"{where}: each partition has its own watermark, so rows cannot move: do not use marble.ranges"
+        )
+    if not options.explicit_partitions:
+        return
+    type_ = schema.field(by[0]).type
+    if is_ranged or len(by) > 1 or not pt.is_integer(type_) or by[0] in (*options.nullable_key, *options.filled):
+        raise UsageError(f"{where}: explicit partitions need one integer column without nulls, not {list(by)}")
+    if count > 1 << type_.bit_width - pt.is_signed_integer(type_):
+        raise UsageError(f"{where}: column {by[0]!r} of type {type_} cannot number {count} partitions: use int32")
+
+
+def needs_explicit(name: str) -> UsageError:
+    return UsageError(
+        f"table {name!r} has no key to be partitioned by: add an integer column, and give partition_by=marble.explicit(column)"
+    )
+
+
+def _check_nullable_key(where: str, schema: pa.Schema, key: Sequence[str], nullable: Sequence[str]) -> None:
+    if [*nullable] != [name for name in key if name in nullable]:
+        raise UsageError(f"{where}: nullable_key names columns of the key {list(key)}, not {list(nullable)!a:.200}")
+    for name in nullable:
+        if not schema.field(name).nullable:
+            raise UsageError(f"{where}: column {name!r} is in nullable_key, but its field has nullable=False")
+
+
+def _check_append_only(where: str, schema: pa.Schema, key: Sequence[str], options: TableOptions) -> None:
+    quota = options.queue_bytes_max
+    if type(quota) is not int or not (quota == 0 or QUEUE_BYTES_MIN <= quota <= _INT64_MAX):
+        raise UsageError(
+            f"{where}: queue_bytes_max is a number of bytes from {QUEUE_BYTES_MIN:,} on, not {quota!a:.80}"
+        )
+    if quota and (not options.append_only or options.ttl_column is not None):
+        raise UsageError(f"{where}: a table with queue_bytes_max has key=None and no ttl")
+    if not options.append_only:
+        return
+    if [*map(schema.field, key[options.explicit_partitions :])] != [*POSITION] or options.ttl_column in POSITION.names:
+        raise UsageError(f"{where}: an append-only table has the key {POSITION.names}, both int64 and not nullable")
+    if options.merge or options.keep_before or options.nullable_key:
+        raise UsageError(f"{where} has no key, so no row replaces another: leave out merge, keep and keep_before")
 
 
 def _check_ttl(where: str, schema: pa.Schema, key: Sequence[str], options: TableOptions) -> None:
     column = options.ttl_column
     if column is None:
-        if options.ttl_us or options.ttl_stamped:
+        if options.ttl_us or options.ttl_stamped or options.ttl_watermark:
             raise UsageError(f"{where}: a time to live needs a column that says since when")
         return
     if column not in schema.names:
@@ -99,6 +167,10 @@ def _check_ttl(where: str, schema: pa.Schema, key: Sequence[str], options: Table
         )
     if type(options.ttl_us) is not int or not 0 < options.ttl_us <= TTL_US_MAX:
         raise UsageError(f"{where}: a time to live is 1 to {TTL_US_MAX} microseconds, not {options.ttl_us!a}")
+    if options.ttl_stamped and options.ttl_watermark:
+        raise UsageError(
+            f"{where}: a watermark judges the times of events, and ttl_stamped overwrites them: give only one"
+        )
     if options.ttl_stamped and (column in key or column in dict(options.merge)):
         raise UsageError(f"{where}, column {column!r}: what is stamped with the entry's time is neither key nor merged")
 
@@ -167,16 +239,11 @@ def placeholders(type_: pa.DataType, count: int) -> pa.Array:
 
 
 def expired_until(schema: pa.Schema, options: TableOptions, time_us: int) -> int | None:
-    """The highest value of the TTL column that is gone at `time_us`, in that column's unit. None: no row ever is."""
+    """The highest value of the TTL column that is gone at `time_us` of the table's clock, in that column's unit. None: no TTL."""
     if options.ttl_column is None:
         return None
     value = (time_us - options.ttl_us) * 1000 // unit_ns(schema.field(options.ttl_column).type)
     return max(_INT64_MIN, min(value, _INT64_MAX))
-
-
-def expiry_us(schema: pa.Schema, options: TableOptions, value: int) -> int:
-    """From when on a row is gone that has `value` in the TTL column."""
-    return options.ttl_us - (-value * unit_ns(schema.field(options.ttl_column).type) // 1000)
 
 
 def time_value(type_: pa.DataType, time_us: int) -> pa.Scalar:

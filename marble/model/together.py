@@ -17,12 +17,15 @@ import pyarrow as pa
 from marble.errors import UsageError
 from marble.model.partitioning import Partitioning, check_partitioning
 from marble.model.schema import TableInfo
+from marble.model.table_options import TableOptions
 
 
 def columns_beside(name: str, schema: pa.Schema, key: Sequence[str], other: TableInfo) -> tuple[str, ...]:
     """The key columns that partition a new table co-located with `other`. Raises UsageError if there is more than one choice."""
     by = () if other.partitioning is None else other.partitioning.by
     # Every table has its own `id`, so that name says nothing.
+    if other.options.explicit_partitions and by[0] in key:
+        return by
     if tuple(key[: len(by)]) == by and "id" not in map(str.lower, by):
         return by
     choices = [[each for each in key if schema.field(each).type == other.schema.field(column).type] for column in by]
@@ -57,12 +60,25 @@ def partitioning_beside(
     wanted, given = (
         [each.field(column) for column in columns] for each, columns in ((other.schema, found.by), (schema, by))
     )
-    if [field.type for field in wanted] != [field.type for field in given]:
+    if not other.options.explicit_partitions and [field.type for field in wanted] != [field.type for field in given]:
         raise UsageError(
             f"{where}: that is divided by {_listed(wanted)}, and this would be by {_listed(given)}: name as many columns of the key "
             f"{list(key)} in partition_by, of the same types"
         )
     return replace(found, by=tuple(by), home=other.home)
+
+
+def check_alike(name: str, by: Sequence[str], options: TableOptions, other: TableInfo) -> None:
+    """Raise UsageError if equal values of the columns `by` would mean another partition than in `other`."""
+    assert other.partitioning is not None
+    nullable = [each in other.options.nullable_key for each in other.partitioning.by]
+    if options.explicit_partitions != other.options.explicit_partitions:
+        raise UsageError(f"table {name!r} cannot be co-located with {other.name!r}: only one has explicit partitions")
+    if [each in options.nullable_key for each in by] != nullable:
+        raise UsageError(
+            f"table {name!r} cannot be co-located with {other.name!r}: the columns that they are partitioned by must be in the "
+            "nullable_key of both, or of neither"
+        )
 
 
 def _listed(fields: Sequence[pa.Field]) -> str:

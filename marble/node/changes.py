@@ -35,6 +35,10 @@ READ_ENTRIES_MAX: Final = 2048
 """Of the entries of one step, unless a single one is larger. A client's other requests wait while a step is sent."""
 
 
+class _ForgottenError(Exception):
+    """The rows that an entry left or replaced are not kept any more."""
+
+
 class ChangeCursor:
     """Reads what `request` asks for from the `log` of `group`, as far as `machine` has applied it. One thread; it never waits for entries.
 
@@ -62,6 +66,8 @@ class ChangeCursor:
         self._spans = request.spans
         self._before = request.before
         self._resume = request.resume
+        self._forgotten = 0
+        """The last entry of which it has missed such rows."""
         for info in request.tables if request.before else ():
             check_before(info)
         self._is_new = request.kind is FetchKind.BEGIN
@@ -263,9 +269,20 @@ class ChangeCursor:
         replaced = self._outcomes.replaced.between(first, end, origins) if self._before else None
         if known is None or (self._before and replaced is None):
             return None
-        found = changes_in(entries, tables, known, resumed=resumed, replaced=replaced)
+        try:
+            found = changes_in(entries, tables, known, self._kept_for, resumed=resumed, replaced=replaced)
+        except _ForgottenError:
+            for each in tables.values():
+                each.take()
+            return None
         self._tables = {id_: each for id_, each in self._tables.items() if each.info.id not in known.dropped}
         return found
+
+    def _kept_for(self, id_: int, index: int) -> Sequence[pa.RecordBatch]:
+        if (found := self._outcomes.replaced.between(index, index + 1, [id_])) is None:
+            self._forgotten = max(index, self._outcomes.replaced.floor)
+            raise _ForgottenError
+        return found[id_]
 
     def _entries(self, first: int, end: int) -> pa.RecordBatch:
         return self._log.read(self._group, first, min(end, first + READ_ENTRIES_MAX), READ_BYTES_MAX)
@@ -273,7 +290,7 @@ class ChangeCursor:
     @property
     def _floor(self) -> int:
         """All after this entry is kept."""
-        replaced = self._outcomes.replaced.floor if self._before else 0
+        replaced = self._outcomes.replaced.floor if self._before else self._forgotten
         known = max(self._outcomes.floor, replaced, self._machine.staging.floor)
         return max(known, self._restored, self._log.first_index(self._group) - 1)
 

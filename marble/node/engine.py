@@ -148,6 +148,8 @@ class Engine:
         """Set when `stop` was called."""
         self.partitions: PartitionGroups | None = None
         """Begins and ends groups. Set before `start`."""
+        self.on_tick: Callable[[], None] = lambda: None
+        """Set before `start`."""
         self.replicators: Replicators | None = None
         """Set before `start`."""
         self._options = options
@@ -479,6 +481,7 @@ class Engine:
                         self._groups.use(group)
                 if self.partitions is not None:
                     self.partitions.tick()
+                self.on_tick()
             for step, done in self._last_work:
                 if not done.is_set() and step():
                     done.set()

@@ -334,10 +334,6 @@ class HostedGroups:
         """See `GroupHost`."""
         return self.requests[group].driver.raft
 
-    def time_us(self, group: int) -> int:
-        """See `marble.node.quiet_partitions.TimeHost`."""
-        return self.requests[group].driver.time_us()
-
     def lacks_files(self, group: int) -> bool:
         """See `GroupHost`."""
         return self.requests[group].driver.lacks_files

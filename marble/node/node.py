@@ -39,6 +39,7 @@ from marble.node.peer_places import PeerPlaces
 from marble.node.pending_requests import PendingRequests
 from marble.node.replication import NearTransport, NodeReplication
 from marble.node.status import files_of, memory_of, sizes_of, standing_of, status_of, unapplied_of
+from marble.node.sweeper import Sweeper
 from marble.raft.core import Raft
 from marble.replica.catch_up import CatchUpBudget
 from marble.replica.cluster_clock import NodeClocks
@@ -187,7 +188,8 @@ class Node:
                 any(len(driver.raft.members.all) != 1 or driver.raft.log.changes for driver in self._groups),
             )
             self.checkpoints = Checkpoints(files, self._log, self._hosted.stores)
-            self.held_views = HeldViews()
+            self.held_views, self._sweeper = HeldViews(), Sweeper(self)
+            self._engine.on_tick = self._sweeper.tick
             self._engine.partitions = self._divide(partitions, given.get(GROUP), given.get(LOCAL_GROUP))
             self._resources = stack.pop_all()
 
@@ -358,6 +360,7 @@ class Node:
         if self.is_elsewhere:
             return
         self._engine.stop(timeout_s)
+        self._sweeper.close(timeout_s)
         self.feed.close()
         self._resources.close()
 

@@ -44,7 +44,6 @@ from marble.node.ended_files import EndedFiles
 from marble.node.float_promises import FloatPromises
 from marble.node.joint_changes import JointTransactions
 from marble.node.options import DECIDE_TIMEOUT_S, NodeOptions
-from marble.node.quiet_partitions import QuietPartitions, TimeHost
 from marble.placement.health import is_majority
 from marble.placement.loads import SAMPLE_S, PartitionLoads
 from marble.placement.plan import moves
@@ -117,7 +116,7 @@ def ended() -> UnavailableError:
     return UnavailableError("the partition has moved away, or its table was dropped: ask again")
 
 
-class GroupHost(SplitHost, TimeHost, Protocol):
+class GroupHost(SplitHost, Protocol):
     """What runs groups: `marble.node.hosted_groups.HostedGroups`."""
 
     @property
@@ -307,7 +306,6 @@ class PartitionGroups:
         self._joint = JointTransactions(host, self._machine_of, self._voters_of, options.tick_ms)
         self._splits = RangeSplits(host, self._running, options.range_bytes_max, options.entry_bytes_max)
         self._loads = PartitionLoads()
-        self._quiet = QuietPartitions(host, self._running)
         self._watch = PartitionWatch(host.core, options.election_ticks)
         self._sample_ticks = max(1, round(SAMPLE_S * 1000 / options.tick_ms))
         self._ranged: dict[int, TableInfo] = {}
@@ -361,9 +359,6 @@ class PartitionGroups:
             for home, tables in together.items()
             if (plan := tables[0].partitioning) is not None
             for number, (founders, voters) in enumerate(zip(plan.founders, plan.voters, strict=True))
-        }
-        self._quiet.expiring = {
-            group for group, place in self._places.items() if any(info.options.ttl_us for info in place.tables)
         }
         if self._places and not self._settled:
             for directory in DIRECTORIES:
@@ -444,7 +439,6 @@ class PartitionGroups:
         if self._ticks % CARE_TICKS == 0 or self._splits.has_begun:
             self._plan()
         if self._ticks % CARE_TICKS == 0:
-            self._quiet.look()
             # Of those that sleep few have news; after a change of the catalog all are looked at.
             awake = self._host.awake & self._running.keys()
             rested = self._rested & self._running.keys()

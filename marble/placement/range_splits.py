@@ -17,7 +17,7 @@ import itertools
 from collections import deque
 from collections.abc import Generator, Iterator, Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Protocol
 
 import pyarrow as pa
@@ -213,7 +213,10 @@ class RangeSplits:
                 for cache in caches_of([self._running[source]]):
                     cache.expire_checks()  # What is read here becomes the rows of all replicas.
             if copy is None or copy.failed or (copy.split, copy.definition) != (split, here.info.id):
-                rows = here.scan(keys=KeyRange(split.key, part.upper), batch_bytes_max=FILL_BYTES)
+                # Expired rows move too, so that the target logs their deletes.
+                rows = replace(here, expired_until=None).scan(
+                    keys=KeyRange(split.key, part.upper), batch_bytes_max=FILL_BYTES
+                )
                 copy = self._copies[origin] = _Copy(split, _small(rows), here.info.id)
             self._fill(target, copy)
             if copy.has_arrived:

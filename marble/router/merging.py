@@ -33,14 +33,14 @@ Held = list[tuple[int, pa.RecordBatch]]
 
 
 def merged(
-    streams: Sequence[Iterator[pa.RecordBatch]], schema: pa.Schema, key: Sequence[str], *, reverse: bool = False
+    streams: Sequence[Iterator[pa.RecordBatch]], schema: pa.Schema, key: pa.Schema, *, reverse: bool = False
 ) -> Iterator[pa.RecordBatch]:
     """The rows of `streams`, which have no key in common, by ascending `key`; descending if `reverse`, as they then are.
 
     It holds a batch of each stream and one more, and at most as much again.
     """
-    names = list(key)
-    wide = pa.schema([field.with_type(_WIDE_TYPES.get(field.type, field.type)) for field in map(schema.field, names)])
+    names = key.names
+    wide = pa.schema([field.with_type(_WIDE_TYPES.get(field.type, field.type)) for field in key])
     codec = KeyCodec(wide)
     held: Held = []
     going_on: list[tuple[bytes, int]] = []  # The last key that each stream has given, ascending, and its number.
@@ -76,7 +76,7 @@ def merged(
 
 
 def merged_if_few(
-    streams: Sequence[Iterator[pa.RecordBatch]], schema: pa.Schema, key: Sequence[str], *, reverse: bool = False
+    streams: Sequence[Iterator[pa.RecordBatch]], schema: pa.Schema, key: pa.Schema, *, reverse: bool = False
 ) -> Iterator[pa.RecordBatch]:
     """As `merged`; but more than `FEW_ROWS` or `PIECE_BYTES` come as they are, a batch of each stream in turn."""
     held: list[list[pa.RecordBatch]] = [[] for _ in streams]

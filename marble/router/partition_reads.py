@@ -154,11 +154,11 @@ class PartitionReads:
         request = replace(request, dictionaries=())  # The rows of several partitions must have one type.
         if self._partitions.is_ranged:
             return self._catalog.key_routing.retried(table, lambda: self._scan_ranges(request, held))
-        codec = self._partitions.codec
+        divider = self._partitions.divider
         if request.ranges:
-            ranges = ranges_by_hash(table, codec, request.ranges)
+            ranges = ranges_by_hash(table, divider, request.ranges)
         else:
-            ranges = dict.fromkeys(pruned_by_hash(table, codec, request.lower, request.upper, request.filter), ())
+            ranges = dict.fromkeys(pruned_by_hash(table, divider, request.lower, request.upper, request.filter), ())
         if len(numbers := [*ranges]) == 1:
             [only] = self._begin_scans([(numbers[0], request)], held)
             only.index = self._index_of(numbers, [only])
@@ -174,7 +174,7 @@ class PartitionReads:
         rows: Iterator[pa.RecordBatch]
         if request.ordered:
             merge = merged_if_few if request.ordered_if_few and request.limit is None else merged
-            rows = merge([iter(source) for source in sources], schema, table.key, reverse=request.reverse)
+            rows = merge([iter(source) for source in sources], schema, table.key_schema, reverse=request.reverse)
         else:
             rows = (batch for source in sources for batch in source)
         if request.limit is not None:

@@ -63,8 +63,10 @@ class PartitionedRoute(Route):
 
     def change_rows(self, kind: EntryKind, rows: pa.RecordBatch) -> Pending:
         change: Pending
-        merges = kind is EntryKind.WRITE and bool(self.table.options.merge)
-        # A partition may refuse its part of a merge, and a retry of the whole would count the other parts twice.
+        if kind is EntryKind.WRITE:
+            self.partitions.divider.check_numbers(rows)
+        merges = kind is EntryKind.WRITE and self.table.options.accumulates
+        # A partition may refuse its part of a merge or an append, and a retry of the whole would count the other parts twice.
         if merges and (self.partitions.is_ranged or self.partitions.sole_number(rows) is None):
             return self.in_order(self._catalog.change([TableChange(kind, self.table, rows)]), rows)
         if self.partitions.is_ranged:
@@ -109,12 +111,12 @@ class PartitionedRoute(Route):
         return deletion
 
     def pieces(self, change: TableChange) -> dict[int, TableChange]:
-        """What each partition deletes of a range of keys."""
+        """What each partition does of a range delete or a watermark."""
         if (ranges := self.partitions.ranges) is not None:
             return _of_ranges(change, ranges)
         if change.partition is not None:
             return {change.partition: change}
-        return dict.fromkeys(pruned_by_hash(self.table, self.partitions.codec, change.lower, change.upper), change)
+        return dict.fromkeys(pruned_by_hash(self.table, self.partitions.divider, change.lower, change.upper), change)
 
     def _request(
         self, kind: EntryKind, number: int, rows: pa.RecordBatch, mark: Callable[[int], int] | None = None

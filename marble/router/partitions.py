@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple, Protocol
 import pyarrow as pa
 
 from marble._core.router import Pending
-from marble._core.rows import KeyCodec
 from marble.errors import MarbleError, UnavailableError, UsageError
 from marble.model.key_ranges import KeyRanges
 from marble.model.partition_tables import as_there
@@ -19,6 +18,7 @@ from marble.model.partitioning import Partitioning
 from marble.model.requests import TableChange
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
+from marble.router.dividing import Divider
 from marble.router.group import Group
 from marble.router.key_routing import Divided, KeyRouting, divided
 from marble.router.route import GroupRoute
@@ -83,9 +83,9 @@ class TablePartitions:
         """By number, the partitions that are known to have this schema version."""
         self._catalog = catalog
         self._partitioning = table.partitioning
-        self._by = list(table.key if self.is_ranged else table.partitioning.by)
-        self._positions = [table.key.index(name) for name in self._by]
-        self.codec = KeyCodec(pa.schema([table.schema.field(name) for name in self._by]))
+        self._positions = [table.key.index(name) for name in table.partitioning.by]
+        self.divider = Divider(table)
+        self.codec = self.divider.codec
         """Of the columns that choose the partition."""
 
     # -- keys ------------------------------------------------------------------------------------------------------------
@@ -98,7 +98,7 @@ class TablePartitions:
     def divide(self, batch: pa.RecordBatch) -> Divided:
         if (ranges := self.ranges) is not None:
             return divided(self.table, ranges, batch)
-        order, ends = self.codec.encode(batch.select(self._by)).divide(self.count)
+        order, ends = self.divider.divide(batch)
         places = zip([0, *ends[:-1]], ends, strict=True)
         return Divided(order, {number: (start, end) for number, (start, end) in enumerate(places) if start < end})
 
@@ -115,7 +115,11 @@ class TablePartitions:
     def sole_number(self, batch: pa.RecordBatch) -> int | None:
         """The partition that has all keys of `batch`, if there is one."""
         ranges = self.ranges
-        [at] = self.codec.partition_of_each((batch,), self.count if ranges is None else ranges.starts)
+        at = (
+            self.divider.sole_number(batch)
+            if ranges is None
+            else self.codec.partition_of_each((batch,), ranges.starts)[0]
+        )
         return None if at < 0 else at if ranges is None else ranges.owners[at]
 
     def number_of(self, key: tuple[object, ...]) -> int:
@@ -125,7 +129,7 @@ class TablePartitions:
         if (ranges := self.ranges) is not None:
             encoded = self.codec.encode_values(key)
             return -1 if encoded is None else ranges.owner_of(encoded)
-        return self.codec.partition_of_values(tuple([key[at] for at in self._positions]), self.count)
+        return self.divider.number_of(tuple([key[at] for at in self._positions]))
 
     # -- groups ----------------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,9 @@ from marble._core.rows import KeyCodec, conjuncts, prefix_end
 from marble.errors import UsageError
 from marble.model.constants import exactly
 from marble.model.key_ranges import Part
+from marble.model.metadata import is_nullable_key
 from marble.model.schema import TableInfo
+from marble.router.dividing import Divider
 
 type Ranges = tuple[tuple[bytes, bytes | None], ...]
 
@@ -32,9 +34,9 @@ _TEXT_END: Final = b"\0\0"
 
 
 def pruned_by_hash(
-    table: TableInfo, codec: KeyCodec, lower: bytes | None, upper: bytes | None, condition: pc.Expression | None = None
+    table: TableInfo, divider: Divider, lower: bytes | None, upper: bytes | None, condition: pc.Expression | None = None
 ) -> Sequence[int]:
-    """The numbers of these partitions, one at least. `codec`: of the columns that divide `table`."""
+    """The numbers of these partitions, one at least."""
     assert table.partitioning is not None
     by, count = table.partitioning.by, table.partitioning.count
     allowed = _common_start(table, by, lower or b"", upper)
@@ -47,22 +49,22 @@ def pruned_by_hash(
     columns = [allowed[name] for name in by]
     if len(by) > 1 and max(sizes) > 1:
         columns = [column.take(places.ravel()) for column, places in zip(columns, np.indices(sizes), strict=True)]
-    rows = pa.RecordBatch.from_arrays(columns, schema=codec.schema)
-    if (only := codec.partition_of_each([rows], count))[0] >= 0:
-        return only
-    _, ends = codec.encode(rows).divide(count)
+    rows = pa.RecordBatch.from_arrays(columns, schema=divider.codec.schema)
+    if (only := divider.sole_number(rows)) >= 0:
+        return [only]
+    _, ends = divider.divide(rows)
     return [number for number, (start, end) in enumerate(itertools.pairwise([0, *ends])) if start < end]
 
 
-def ranges_by_hash(table: TableInfo, codec: KeyCodec, ranges: Ranges) -> dict[int, Ranges]:
+def ranges_by_hash(table: TableInfo, divider: Divider, ranges: Ranges) -> dict[int, Ranges]:
     """Those of `ranges` that each partition can have rows in."""
     assert table.partitioning is not None
     by, count = table.partitioning.by, table.partitioning.count
-    widths = [_codec_of(each).width for each in codec.schema.types]
+    widths = [_codec_of(each).width for each in divider.codec.schema]
     starts = [start for lower, upper in ranges if (start := _leading(lower, upper, widths)) is not None]
     if by != table.key[: len(by)] or len(starts) < len(ranges):
         return dict.fromkeys(range(count), ranges)
-    order, ends = codec.encode(codec.decode(starts)).divide(count)
+    order, ends = divider.divide(divider.codec.decode(starts))
     ordered = [ranges[at] for at in order.to_pylist()]
     places = enumerate(itertools.pairwise([0, *ends]))
     return {number: tuple(ordered[start:end]) for number, (start, end) in places if start < end}
@@ -80,15 +82,20 @@ def _leading(lower: bytes, upper: bytes | None, widths: Sequence[int | None]) ->
 def pruned_by_range(table: TableInfo, parts: Sequence[Part], condition: pc.Expression | None) -> Sequence[Part]:
     """Those of `parts` that have keys whose first column is as `condition` demands."""
     for _, op, values in _demands(table, table.key[:1], condition):
-        codec = _codec_of(values.type)
+        codec = _codec_of(table.key_schema.field(0))
         starts = sorted(codec.encode(pa.record_batch([values], codec.schema)).to_pylist())
         parts = [part for part in parts if _may_have(part, op, starts)]
     return parts
 
 
+def _codec_of(field: pa.Field) -> KeyCodec:
+    return _cached_codec(field, is_nullable_key(field))
+
+
 @functools.lru_cache(maxsize=64)
-def _codec_of(type_: pa.DataType) -> KeyCodec:
-    return KeyCodec(pa.schema({"value": type_}))
+def _cached_codec(field: pa.Field, is_nullable: bool) -> KeyCodec:
+    """Fields that differ only in `is_nullable` are equal."""
+    return KeyCodec(pa.schema([field]))
 
 
 def _may_have(part: Part, op: str, starts: Sequence[bytes]) -> bool:
@@ -113,8 +120,8 @@ def _common_start(table: TableInfo, names: Sequence[str], lower: bytes, upper: b
     """Those of the columns `names` that have one value in all keys of a range."""
     found: dict[str, pa.Array] = {}
     start = 0
-    for name, type_ in zip(table.key, table.key_schema.types, strict=True):
-        codec = _codec_of(type_)
+    for name, field in zip(table.key, table.key_schema, strict=True):
+        codec = _codec_of(field)
         end = start + (len(lower[start:].partition(_TEXT_END)[0] + _TEXT_END) if codec.width is None else codec.width)
         behind = prefix_end(lower[:end])
         if end > len(lower) or (behind is not None and (upper is None or upper > behind)):

@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 from marble._core.router import Pending, Procedure
 from marble.errors import MovedError
+from marble.lsm.payload import COLUMN_KINDS
 from marble.model.conditions import ONLY_LOCKS, ConditionKind, ranges_batch
 from marble.model.joint_changes import CATALOG_GROUP, needs_catalog
 from marble.model.key_ranges import KeyRanges
@@ -182,7 +183,11 @@ class TransactionPlan:
                     found = self._router.group(group) if route is None else route.partitions.group(number or 0)
                     part = parts[group] = GroupPart(found, route)
                 if isinstance(piece, TableChange):
-                    part.changes.append(TableChange(piece.kind, there, piece.batch, piece.lower, piece.upper))
+                    part.changes.append(
+                        TableChange(
+                            piece.kind, there, piece.batch, piece.lower, piece.upper, watermark_us=piece.watermark_us
+                        )
+                    )
                     continue
                 since = piece.since if _is_of_ranges(piece) else _index_in(table, number or 0, piece.since)
                 part.conditions.append(TableCondition(piece.kind, there, piece.batch, since, place, len(part.changes)))
@@ -200,6 +205,8 @@ class TransactionPlan:
             return route.pieces(part).items()
         if isinstance(part, TableCondition) and _is_of_ranges(part):
             return _scanned_pieces(part, route.partitions.ranges)
+        if part.kind in (EntryKind.WRITE, EntryKind.UPDATE):
+            route.partitions.divider.check_numbers(part.batch)
         split = route.partitions.split(part.batch)
         return [(number, part if len(split) == 1 else replace(part, batch=rows)) for number, rows in split.items()]
 
@@ -233,7 +240,8 @@ def _scanned_pieces(condition: TableCondition, ranges: KeyRanges | None) -> list
 
 def _reads_what_expires(change: TableChange) -> bool:
     options = change.table.options
-    return options.ttl_column is not None and (change.kind is EntryKind.ADD or bool(options.merge))
+    expires_by_time = options.ttl_column is not None and not options.ttl_watermark
+    return expires_by_time and (change.kind in COLUMN_KINDS or bool(options.merge))
 
 
 def is_partitioned(changes: Changes, conditions: Conditions) -> bool:

@@ -111,7 +111,9 @@ class CallReads:
         reader = None if span.closed or info.held else reader_of(view.snapshot)
         times = -1 if view.expired_until is None else info.schema.get_field_index(info.options.ttl_column)
         # Kernels keep this for a while, and leave rows that may expire meanwhile to `find` and `scan`.
-        soon = expired_until(info.schema, info.options, self._node.time_us(group) + PRESENT_KEPT_US)
+        soon = view.expired_until
+        if not info.options.ttl_watermark:
+            soon = expired_until(info.schema, info.options, self._node.time_us(group) + PRESENT_KEPT_US)
         return Present(
             view.index,
             view.joint_index,

@@ -154,6 +154,6 @@ def checked_whole(rows: Iterable[pa.RecordBatch], table: TableInfo, directory: s
             if (nbytes := nbytes + batch.nbytes) > TRANSACTION_BYTES_MAX:
                 raise too_many_changes()
             kept.append(spill.keep(batch, batch.nbytes))
-    if kept and not table.options.merge:
+    if kept and not table.options.accumulates:
         check_distinct(table, pa.concat_batches([batch.select(table.key) for batch in kept]))
     return kept

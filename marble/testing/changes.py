@@ -15,7 +15,6 @@ import pyarrow as pa
 
 from marble.errors import CorruptionError, Reason, UnavailableError, UsageError
 from marble.lsm import payload
-from marble.lsm.machine import TableMachine
 from marble.model.alteration import altered
 from marble.model.changes import (
     ALTER,
@@ -35,8 +34,9 @@ from marble.node.changes import ChangeCursor
 from marble.node.entry_cache import ReadableLog
 from marble.testing.context import SimulationContext
 from marble.testing.ledger import Violation
-from marble.testing.model import Model
+from marble.testing.model import Model, modelled
 from marble.testing.node import SimulatedNode
+from marble.testing.operator_model import OperatorTables
 from marble.types import EntryKind
 
 READERS: Final = 2
@@ -61,6 +61,7 @@ class ChangesWitness:
         self.index = 0
         self._model = model
         self._time_us = 0
+        self._operator_tables = OperatorTables()
         self._tables: dict[int, TableInfo] = {}
         self._changes: list[list[Change]] = [[]]
         """By index of the entry."""
@@ -70,8 +71,8 @@ class ChangesWitness:
         self.index += 1
         self._time_us = max(self._time_us, time_us)
         operations: Iterable[payload.Operation] = []
-        if result.index or result.error_code is not None:
-            pass  # A repeat, or refused.
+        if result.index or result.error_code is not None or self._operator_tables.claim(kind, table, data, result):
+            pass  # A repeat, refused, or checked elsewhere.
         elif EntryKind.CREATE_TABLE in (kind, kind == EntryKind.CREATE_KEEPING and table):
             # One that is made again stays as it has become.
             self._tables.setdefault(result.value, TableInfo(result.value, *payload.decode_create_table(data)))
@@ -174,10 +175,6 @@ class ChangesWitness:
         return [rows[key] for key in sorted(rows)]
 
 
-def _unpartitioned(machine: TableMachine) -> tuple[TableInfo, ...]:
-    return tuple(info for info in machine.tables() if info.partitioning is None)
-
-
 def _rows(batch: pa.RecordBatch) -> list[tuple[Any, ...]]:
     columns = (column.cast(pa.int64()) if pa.types.is_timestamp(column.type) else column for column in batch.columns)
     return list(zip(*(column.to_pylist() for column in columns), strict=True))
@@ -270,7 +267,7 @@ class ChangeReader:
         """Take what there is now, or a part of it."""
         machine = node.replicas[self._group].machine
         if self._stream is None:
-            self._tables = _unpartitioned(machine)
+            self._tables = modelled(machine)
             keeping = tuple(info for info in self._tables if info.options.keep_before)
             self._before = bool(keeping) and self._random.random() < 0.7
             if self._before:

@@ -36,6 +36,7 @@ from marble.testing.model import Model
 from marble.testing.network import Network
 from marble.testing.node import SimulatedNode
 from marble.testing.operator import Operator
+from marble.testing.operator_state import OperatorState
 from marble.testing.partitioned_tables import PartitionedTables
 from marble.testing.partitions import PartitionView
 from marble.testing.payments import Payments
@@ -110,6 +111,7 @@ class Simulation:
         self.bulk = Bulk(context, nodes, self.seed)
         self.leases = LeaseTraffic(context, nodes)
         self.stock = StockTraffic(context, nodes)
+        self.operator_state = OperatorState(context, nodes)
         self.lines = [LineWriter(context, load.keys + number, nodes, workload) for number in range(load.lines)]
         first_key = load.keys + load.lines
         self.routed = [RoutedWriter(context, first_key + KEYS * at, nodes, workload) for at in range(load.routed)]

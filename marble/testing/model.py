@@ -29,6 +29,7 @@ from marble.model.leases import LEASES
 from marble.model.machine import Result
 from marble.model.schema import TableInfo
 from marble.testing.ledger import Violation
+from marble.testing.operator_model import PREFIX, OperatorTables
 from marble.types import EntryKind
 
 Row = tuple[Any, ...]
@@ -126,6 +127,7 @@ class Model:
         self._dated_from = 0
         """The entry from which on replicas know when rows were written."""
         self._tables: list[_Table] = []
+        self._operator_tables = OperatorTables()
         self._by_id: dict[int, tuple[_Table, _Definition]] = {}
         """By each id that a table has had, and what it was then."""
         self._found: dict[tuple[int, int], list[Row]] = {}
@@ -145,7 +147,10 @@ class Model:
             self._dated_from = self.index
         if kind == EntryKind.WRITE and table in self._by_id and self._fits(table, data) != (result.error_code is None):
             raise Violation(f"entry {self.index} writes in columns that table {table} had, and gave {result}")
-        if result.error_code not in (None, ConditionError.code):
+        if self._operator_tables.claim(kind, table, data, result) or result.error_code not in (
+            None,
+            ConditionError.code,
+        ):
             return
         if kind in (EntryKind.CONDITIONAL, EntryKind.ADJUSTMENT):
             self._transact_if(EntryKind(kind), data, result)
@@ -335,7 +340,7 @@ class Model:
         Raises CorruptionError if it cannot be read.
         """
         index = machine.applied_index - ahead if at_index is None else at_index
-        found = sorted(info.id for info in machine.tables() if info.partitioning is None)
+        found = sorted(info.id for info in modelled(machine))
         if at_index is None and found != self.tables(index):
             raise Violation(f"{who} has the tables {found} after entry {index}, and {self.tables(index)} by the model")
         for id_ in self.tables(index):
@@ -349,6 +354,11 @@ class Model:
                 raise Violation(
                     f"{who}, table {id_} after entry {index}: {wrong} are on one side only; model: {expected[:5]}…"
                 )
+
+
+def modelled(machine: TableMachine) -> tuple[TableInfo, ...]:
+    """The tables of `machine` that a `Model` knows."""
+    return tuple(info for info in machine.tables() if info.partitioning is None and not info.name.startswith(PREFIX))
 
 
 def _plain(column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:

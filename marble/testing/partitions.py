@@ -92,6 +92,11 @@ class PartitionView:
         kind = EntryKind.CREATE_RANGED if ranged else EntryKind.CREATE_PARTITIONED
         return self.propose(GROUP, Proposal(kind, 0, body))
 
+    def is_ready(self, table: TableInfo) -> bool:
+        """Whether every partition has `table`, which is what ``create_table`` waits for."""
+        groups = map(table.group, range(partitioning_of(table).count))
+        return all((node := self.leader(each)) and table_in(node.replicas[each].machine, table) for each in groups)
+
     def read(self, group: int, look: Callable[[TableMachine], None]) -> None:
         """Pass the leader's machine to `look` once a ReadIndex round has confirmed it. Nothing happens if that fails."""
         leader = self.leader(group)

@@ -125,6 +125,8 @@ class Load:
     """Questions about leases a second, beside the clients', without anybody waiting for the answers."""
     purchases: float = 0.0
     """Moves of items between a stock and baskets a second, and looks at them; only where tables are in files."""
+    operators: float = 0.0
+    """Actions of `marble.testing.operator_state` a second; only where tables are in files."""
     exact: float = 0.6
     """How many of the clients have sessions, and send again what was not answered."""
     loss: float = 0.01
@@ -276,7 +278,7 @@ class Plan:
             process=ProcessFaults(crashes=0, kills=0, blackouts=0, elections=0),
             operations=Operations(transfers=0),
             partitions=Partitions(),
-            load=replace(self.load, loss=0, stray=0, leases=0, purchases=0, lines=0, routed=0),
+            load=replace(self.load, loss=0, stray=0, leases=0, purchases=0, operators=0, lines=0, routed=0),
             tables=None if self.tables is None else replace(self.tables, load=0, flips=0, losses=0, read_errors=0),
         )
 
@@ -453,6 +455,16 @@ PLANS: Final[dict[str, Plan]] = {
             load=Load(clients=2, purchases=8.0),
             tables=TableFiles(load=2.0, retention=8),
             snapshot_distance=20,
+        ),
+        # Updates, watermarks, expiry and a queue.
+        replace(
+            _CALM,
+            name="operators",
+            network=NetworkFaults(cuts=0.1, cut_us=4_000_000),
+            process=ProcessFaults(0.1, 0.06, 2_000_000, 0.01, elections=0.1),
+            load=Load(clients=1, leases=0.0, operators=30.0),
+            tables=TableFiles(load=0.5, retention=8),
+            snapshot_distance=30,
         ),
         # All kinds of changes come as calls, most with sessions, and their leaders crash between commit and answer.
         _CALLS,

@@ -76,7 +76,8 @@ class Transactions:
         for name in sorted({*TABLES} - {table.name for table in tables}):
             self.view.create(name, self.loop.between(1, 3), self.loop.between(1, 3))
         self._clients = [client for client in self._clients if not client.router.is_dead]
-        if len(tables) == len(TABLES) and len(self._clients) < self.view.context.plan.partitions.transactions:
+        is_ready = len(tables) == len(TABLES) and all(map(self.view.is_ready, tables))
+        if is_ready and len(self._clients) < self.view.context.plan.partitions.transactions:
             self._clients.append(_Client(self, tables))
 
     def check(self) -> None:

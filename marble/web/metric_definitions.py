@@ -209,6 +209,12 @@ _ALL: Final = (
         "expiry time of the node's certificate, its CA, or the client CA",
         "certificate",
     ),
+    # Expiry and queues.
+    _counter("rows_expired", "rows", "expired rows that this node deleted as leader"),
+    _gauge(
+        "queue_quota_used_ratio", "1", "unread bytes over queue_bytes_max, of the fullest queue that this node leads"
+    ),
+    _counter("queue_overflows", "times", "times that a consumer missed rows because its queue exceeded its quota"),
     # The HTTP port.
     _counter("http_requests", "requests", "requests at the HTTP port", "code"),
     _counter("http_refused", "connections", "HTTP connections closed because too many were open"),

@@ -56,8 +56,15 @@ class Loop:
         return future
 
     def _wrap(self, value: Any) -> Any:
-        names = (marble.aio.Database, marble.aio.Table, marble.aio.Transaction, marble.aio.Lease)
-        return Blocking(self, value) if isinstance(value, names) or hasattr(value, "__aiter__") else value
+        names = (
+            marble.aio.Database,
+            marble.aio.Table,
+            marble.aio.Transaction,
+            marble.aio.Lease,
+            marble.aio.ConsumerBatch,
+        )
+        is_async = isinstance(value, names) or hasattr(value, "__aiter__") or hasattr(value, "__aenter__")
+        return Blocking(self, value) if is_async else value
 
 
 class Blocking:

@@ -52,6 +52,7 @@ OPTIONS = {
     "indexed": TableOptions(),
     "expiring": TableOptions(ttl_column="at", ttl_us=500),
     "stamped": TableOptions(ttl_column="at", ttl_us=100, ttl_stamped=True),
+    "by watermark": TableOptions(ttl_column="at", ttl_us=500, ttl_watermark=True),
     "keeping": TableOptions(keep_before=True),
     "merged": TableOptions(merge=MERGE),
     "merged and stamped": TableOptions(merge=MERGE, ttl_column="at", ttl_us=100, ttl_stamped=True),
@@ -96,6 +97,17 @@ def addition(rng: random.Random) -> payload.Operation:
         [pa.array([row[name]], type_) for name, type_ in zip(schema.names, schema.types, strict=True)], schema=schema
     )
     return payload.Operation(EntryKind.ADD, rng.choice([1, 2]), payload.encode_rows(batch), tuple(columns))
+
+
+def update(rng: random.Random) -> payload.Operation:
+    columns = rng.sample([*VALUES, *["id"] * (rng.random() < 0.03)], rng.choice([1, 1, 3]))
+    given = pa.schema([KEYS.field(0), *map(SCHEMA.field, columns)])
+    return payload.Operation(EntryKind.UPDATE, rng.choice([1, 2]), rows(rng, given), tuple(columns))
+
+
+def watermark(rng: random.Random, index: int) -> payload.Operation:
+    time_us = pa.record_batch([[rng.choice([None, *range(0, 10 * index + 9, 9)])]], pa.schema({"time_us": pa.int64()}))
+    return payload.Operation(EntryKind.WATERMARK, rng.choice([1, 2]), payload.encode_rows(time_us))
 
 
 def some_range(rng: random.Random) -> payload.Operation:
@@ -148,7 +160,7 @@ def step(rng: random.Random, index: int) -> pa.Buffer:
         other = rng.choice([kind, kind, kind, StepKind.ASK, StepKind.FORGET, StepKind.TELL])
         return payload.encode_step(JointStep(other, number, numbers=(number,)))
     same = random.Random(number)  # Who makes it says again what was held.
-    parts: list[Any] = [addition(same) if same.random() < 0.5 else operation(same) for _ in range(same.choice([1, 3]))]
+    parts: list[Any] = [same.choice([addition, update, operation, operation])(same) for _ in range(same.choice([1, 3]))]
     if same.random() < 0.03:
         parts.append(payload.Operation(EntryKind.DELETE_RANGE, 1, payload.encode_range(b"", None)))
     if kind is not StepKind.MAKE and same.random() < 0.3:
@@ -165,6 +177,8 @@ def proposal(rng: random.Random, index: int) -> Proposal:
     stamp = (rng.choice([3, 4]), max(1, index + rng.randrange(-3, 4))) if rng.random() < 0.7 else (0, 0)
     if rng.random() < 0.12:
         return Proposal(EntryKind.JOINT, 0, step(rng, index), *stamp)
+    if rng.random() < 0.05:
+        return Proposal(EntryKind.EXPIRE, rng.choice([1, 2]), rows(rng, KEYS))
     operations = [operation(rng) for _ in range(rng.choice([1, 1, 2, 4]))]
     if rng.random() < 0.3:
         return Proposal(operations[0].kind, operations[0].table, operations[0].payload, *stamp)
@@ -175,10 +189,12 @@ def proposal(rng: random.Random, index: int) -> Proposal:
     if rng.random() < 0.5:
         kind = EntryKind.ADJUSTMENT
         conditions = conditions[: rng.choice([0, 2])]
-        operations = [addition(rng) if rng.random() < 0.7 else each for each in operations]
+        operations = [rng.choice([addition, update])(rng) if rng.random() < 0.7 else each for each in operations]
     parts = [*conditions, *operations]
     if rng.random() < (0.5 if kind is EntryKind.ADJUSTMENT else 0.05):
         rng.shuffle(parts)
+    if rng.random() < 0.08:
+        parts.append(watermark(rng, index))
     return Proposal(kind, 0, encoded(parts), *stamp)
 
 

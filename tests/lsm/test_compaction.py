@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from marble.errors import InvariantError
-from marble.lsm.compaction import CompactionPolicy, Plan, backlog_bytes, next_change, plan_compaction
+from marble.lsm.compaction import CompactionPolicy, Plan, backlog_bytes, plan_compaction
 from marble.lsm.files import TableFile
 from marble.lsm.levels import Levels
 
@@ -178,16 +178,13 @@ def test_a_file_is_written_anew_when_half_of_it_is_of_no_use() -> None:
     for level in range(3):
         at = [*([[]] * level), [worn]]
         assert plan_compaction(levels(*at), POLICY, 198) is None
-        assert next_change(levels(*at), POLICY, 198) == 199
         assert names(plan_compaction(levels(*at), POLICY, 199)) == ([["worn"]], level, True, True)
-        assert next_change(levels(*at), POLICY, 199) == 299
         # What lies under it, or behind it in level 0, would come back; what lies above would not.
         assert names(plan_compaction(levels(*at, [under]), POLICY, 199)) == ([["worn"]], level, True, False)
         assert names(plan_compaction(levels([other], *at), POLICY, 199)) == ([["worn"]], level + 1, True, True)
     assert names(plan_compaction(levels([worn, under]), POLICY, 199)) == ([["worn"]], 0, True, False)
     assert names(plan_compaction(levels([under, worn]), POLICY, 199)) == ([["worn"]], 0, True, True)
     assert names(plan_compaction(levels([worn]), POLICY, 199, damaged={"worn"})) is None
-    assert next_change(levels([worn]), POLICY, 299) is None
 
 
 def test_tombstones_that_hide_nothing_are_of_no_use_either() -> None:

@@ -1,4 +1,4 @@
-"""Files whose rows have all expired go when their time comes, whatever else happens or does not."""
+"""Expired rows are hidden at once, deleted by a sweep, and dropped from files after that."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from marble._core.lsm import BlockCache
 from marble._core.raft import Proposal, build_entries
 from marble.lsm import payload
 from marble.lsm.compaction import CompactionPolicy
+from marble.lsm.expiry import expired_keys
 from marble.lsm.files import TableFile, TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
@@ -56,6 +57,21 @@ class Bench:
         while self.machine.compact():
             continue
 
+    def sweep(self, *, deletes: bool = True) -> int:
+        """As a leader does, or a follower if it `deletes` nothing. Returns how many expired rows it found."""
+        view, count = self.machine.read("short"), 0
+        found = expired_keys(view, 1000)
+        try:
+            while keys := next(found):
+                count += len(keys)
+                if deletes:
+                    self.apply(EntryKind.EXPIRE, view.info.id, payload.encode_rows(keys), 1)
+        except StopIteration as end:
+            self.machine.note_swept(view.info, end.value)
+        while self.machine.compact():
+            continue
+        return count
+
     def table_files(self, table: str) -> list[TableFile]:
         return list(self.machine._trees[self.machine.table(table).id].below.levels)
 
@@ -94,80 +110,50 @@ def test_blocks_of_which_no_row_lives_are_not_read_unless_they_hide_one_that_doe
     assert bench.machine.read("short").scan(["k"], pc.field("k") == 65).read_all().num_rows == 0
 
 
-def test_files_go_when_their_time_comes_although_their_table_rests() -> None:
+def test_a_file_goes_whole_once_the_deletes_of_its_rows_are_logged() -> None:
     bench = Bench()
-    bench.write("short", range(10), at=5_000, time_us=5_000)
-    bench.flush()
-    bench.write("short", range(20, 30), at=5_500, time_us=5_500)
-    bench.flush()
-    assert bench.file_count("short") == 2
-    assert not bench.machine.compaction_due
-    # Only another table is written; its entries carry the time on.
+    for first, time_us in ((0, 5_000), (20, 5_500)):
+        bench.write("short", range(first, first + 10), at=time_us, time_us=time_us)
+        bench.flush()
     bench.write("other", range(1), at=0, time_us=5_000 + LIFE_US - 1)
-    assert not bench.machine.compaction_due
+    assert (bench.sweep(), bench.file_count("short")) == (0, 2)
     bench.write("other", range(1), at=0, time_us=5_000 + LIFE_US)
-    assert bench.machine.compaction_due
-    while bench.machine.compact():
-        continue
-    assert bench.file_count("short") == 1
-    assert not bench.machine.compaction_due
-    bench.write("other", range(1), at=0, time_us=99_000)
-    while bench.machine.compact():
-        continue
-    assert bench.file_count("short") == 0
+    assert (bench.sweep(deletes=False), bench.file_count("short")) == (10, 2)
+    assert (bench.sweep(), bench.sweep(), bench.file_count("short")) == (10, 0, 1)
     assert not bench.machine.compaction_due
 
 
-def test_half_of_a_file_goes_when_its_time_comes_although_its_table_rests() -> None:
+def test_a_file_is_rewritten_when_half_of_it_has_been_deleted() -> None:
     bench = Bench()
     bench.write_each("short", [(key, 5_000 + key) for key in range(1000)], time_us=5_000)
     bench.flush()
     (whole,) = bench.table_files("short")
-    assert whole.rows == 1000
-    bench.write("other", range(1), at=0, time_us=5_498 + LIFE_US)
-    assert not bench.machine.compaction_due
     bench.write("other", range(1), at=0, time_us=5_499 + LIFE_US)
-    assert bench.machine.compaction_due
-    bench.flush()
+    assert (bench.sweep(), bench.sweep()) == (500, 0)
     (half,) = bench.table_files("short")
     assert (half.rows, half.tombstones, half.ttl_min) == (500, 0, 5_500)
     assert half.nbytes < 0.6 * whole.nbytes
-    # No snapshot that is kept names the old one: it is gone from the disk.
-    bench.machine.collect(lambda: {half.name})
-    assert [name for name in bench.files.list("tables") if whole.name in name] == []
-    assert not bench.machine.compaction_due
-    bench.write("other", range(1), at=0, time_us=5_749 + LIFE_US)
+
+
+def test_a_late_row_stays_until_its_own_delete() -> None:
+    bench = Bench()
+    bench.write("other", range(1), at=0, time_us=9_000)
+    assert bench.sweep() == 0
+    bench.write("short", range(10), at=1, time_us=9_000)
     bench.flush()
-    assert [file.rows for file in bench.table_files("short")] == [250]
+    assert (bench.machine.read("short").row_count, bench.sweep()) == (0, 10)
 
 
-def test_rows_that_are_over_lose_their_values_where_their_keys_must_stay() -> None:
+def test_an_older_version_that_lives_longer_does_not_come_back() -> None:
     bench = Bench(compaction=CompactionPolicy(level0_files=99, level0_overlap_files=99))
-    # What lies under them lives much longer.
     bench.write("short", range(100), at=50_000, time_us=5_000)
     bench.flush()
     bench.write_each("short", [(key, 5_000 + key) for key in range(100)], time_us=5_001)
     bench.flush()
     bench.write("other", range(1), at=0, time_us=5_049 + LIFE_US)
-    bench.flush()
-    assert bench.machine.read("short").row_count == 50
+    assert (bench.sweep(), bench.sweep(), bench.machine.read("short").row_count) == (50, 0, 50)
     newer, older = bench.table_files("short")
     assert (newer.rows, newer.tombstones, older.rows, older.tombstones) == (100, 50, 100, 0)
-    assert not bench.machine.compaction_due
-
-
-def test_a_file_that_has_expired_and_must_stay_is_planned_for_once() -> None:
-    bench = Bench()
-    bench.write("short", range(10), at=50_000, time_us=5_000)
-    bench.flush()
-    # Newer versions of these rows, which expire long before the older ones: those would come back.
-    bench.write("short", range(10), at=5_000, time_us=5_001)
-    bench.flush()
-    bench.write("other", range(1), at=0, time_us=10_000)
-    while bench.machine.compact():
-        continue
-    assert not bench.machine.compaction_due
-    assert bench.machine.read("short").row_count == 0
 
 
 @pytest.mark.parametrize("in_files", [False, True])

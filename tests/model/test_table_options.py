@@ -14,7 +14,6 @@ from marble.model.table_options import (
     TableOptions,
     check_options,
     expired_until,
-    expiry_us,
 )
 
 TYPES = [pa.timestamp("s"), pa.timestamp("ms"), pa.timestamp("us", "UTC"), pa.timestamp("ns"), pa.date32(), pa.date64()]
@@ -55,7 +54,3 @@ def test_a_row_is_gone_when_its_time_lies_so_far_back(column: str, unit_us: Frac
         assert until is not None
         # The highest value that lies 5 s back or more, to the microsecond.
         assert until * unit_us <= time_us - 5_000_000 < (until + 1) * unit_us
-        for value in (until - 1, until, until + 1):
-            gone_us = expiry_us(SCHEMA, options, value)
-            assert gone_us - 1 < value * unit_us + 5_000_000 <= gone_us
-            assert (gone_us <= time_us) == (value <= until)

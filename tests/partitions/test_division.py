@@ -103,7 +103,9 @@ def test_streams_in_order_become_one(reverse: bool, piece_bytes: int, monkeypatc
 
         sources = [iter(batches(part, random_.randrange(1, 20))) for part in streams]
         found = [
-            row for batch in merged(sources, SCHEMA, ["word", "number"], reverse=reverse) for row in batch.to_pylist()
+            row
+            for batch in merged(sources, SCHEMA, pa.schema(map(SCHEMA.field, ["word", "number"])), reverse=reverse)
+            for row in batch.to_pylist()
         ]
         assert [(row["word"], row["number"]) for row in found] == rows
 
@@ -155,7 +157,7 @@ def test_a_row_costs_the_same_however_many_streams_there_are(
         return join(batches)
 
     monkeypatch.setattr(pa, "concat_batches", concat)
-    for batch in merged([stream(part) for part in parts], NUMBERS, ["number"]):
+    for batch in merged([stream(part) for part in parts], NUMBERS, pa.schema([NUMBERS.field("number")])):
         assert fetched - given <= (2 * STREAMS + 1) * BATCH_ROWS, "it holds too much"
         assert batch["number"].to_pylist() == list(range(given, given + batch.num_rows))
         given += batch.num_rows

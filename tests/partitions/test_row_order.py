@@ -104,7 +104,7 @@ def test_few_long_rows_are_not_held() -> None:
 
     read: list[int] = []
     schema = pa.schema({"id": pa.int64(), "value": pa.binary()})
-    rows = merging.merged_if_few([stream(0), stream(1)], schema, ["id"])
+    rows = merging.merged_if_few([stream(0), stream(1)], schema, pa.schema([schema.field("id")]))
     first = next(rows)
     assert read == [0, 1, 2, 3]
     assert sorted(each["id"][0].as_py() for each in (first, *rows)) == [*range(40)]

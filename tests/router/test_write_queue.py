@@ -170,12 +170,22 @@ def test_an_expired_session_is_replaced_unless_an_attempt_may_have_taken_effect(
     one.answer(error=OutcomeUnknownError("lost"))
     two.answer(error=NotLeaderError("no"))
     wire.connect()
-    for _ in range(2):  # Each entry is tried under its old request id.
-        wire.sent.pop(0).answer(error=SessionExpiredError("over"))
-        wire.connect()
+    for each in wire.take():
+        each.answer(error=SessionExpiredError("over"))
+    wire.connect()
     assert [each.request_id for each in wire.answer_all()] == [(SESSION + 1, 1)]
     assert isinstance(unknown.error, SessionExpiredError)
     assert refused.result() == 1
+
+
+def test_a_refused_entry_is_not_retried_under_an_expired_session_while_later_ones_take_effect():
+    wire, _ = started(2)
+    one, two = wire.take()
+    one.answer(error=SessionExpiredError("over"))
+    two.answer(error=NotLeaderError("no"))
+    wire.write(2)
+    wire.connect()
+    assert [each.request_id for each in wire.answer_all()] == [(SESSION + 1, number) for number in (1, 2, 3)]
 
 
 @pytest.mark.parametrize("end", ["answer", "connection", "deadline", "close"])

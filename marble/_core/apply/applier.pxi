@@ -45,7 +45,7 @@ cdef tuple SMALL_RESULTS = tuple(map(Result, range(64)))
 
 
 cdef inline cbool is_data_entry(uint8_t kind) noexcept nogil:
-    return kind in (kWrite, kDelete, kDeleteRange, kTransaction, kConditional, kAdjustment, kJoint)
+    return kind in (kWrite, kDelete, kDeleteRange, kTransaction, kConditional, kAdjustment, kJoint, kExpire)
 
 
 cdef inline cbool has_request_id(const Entries* entries, int64_t row) noexcept nogil:

@@ -28,9 +28,11 @@ constexpr uint8_t kUnchanged = 68;
 constexpr uint8_t kAtLeast = 69;
 constexpr uint8_t kAtMost = 70;
 constexpr uint8_t kRangesUnchanged = 73;
-// EntryKind.ADD and STEP, which are only parts.
+// EntryKind.ADD, STEP, UPDATE and WATERMARK, which are only parts.
 constexpr uint8_t kAdd = 71;
 constexpr uint8_t kStep = 72;
+constexpr uint8_t kUpdate = 74;
+constexpr uint8_t kWatermark = 75;
 
 constexpr uint32_t kLeases = 0;  // The number that no table has: see marble/model/leases.py.
 
@@ -42,11 +44,12 @@ struct ChangePart {
   uint8_t kind = 0;
   uint32_t table = 0;
   std::shared_ptr<Buffer> payload;
-  std::vector<std::string> columns = {};  // what it compares, or adds to
+  std::vector<std::string> columns = {};  // what it compares, adds to or sets
   uint64_t since = 0;                     // of a kUnchanged or kRangesUnchanged
 
   bool is_condition() const { return (kind >= kAbsent && kind <= kAtMost) || kind == kRangesUnchanged; }
-  bool names_columns() const { return kind == kEquals || kind == kAtLeast || kind == kAtMost || kind == kAdd; }
+  bool changes_columns() const { return kind == kAdd || kind == kUpdate; }
+  bool names_columns() const { return kind == kEquals || kind == kAtLeast || kind == kAtMost || changes_columns(); }
 };
 
 inline bool HasNull(const RecordBatch& rows) {
@@ -121,7 +124,7 @@ struct PartColumns {
 // Whether an entry of `kind` may have `part`, behind parts of which the last is `before`; null: there are none.
 inline bool MayHave(uint8_t kind, const ChangePart& part, const ChangePart* before) {
   if (part.kind == kWrite || part.kind == kDelete || part.kind == kDeleteRange) return true;
-  if (kind == kAdjustment || kind == kJoint) return part.kind == kAdd || part.is_condition();
+  if (kind == kAdjustment || kind == kJoint) return part.changes_columns() || part.kind == kWatermark || part.is_condition();
   return kind == kConditional && part.is_condition() && part.kind <= kUnchanged && (before == nullptr || before->is_condition());
 }
 
@@ -129,7 +132,7 @@ inline bool MayHave(uint8_t kind, const ChangePart& part, const ChangePart* befo
 // Returns Invalid if the entry is malformed. The parts' own payloads are not checked.
 inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std::shared_ptr<Buffer> payload) {
   std::vector<ChangePart> parts;
-  if (kind == kWrite || kind == kDelete || kind == kDeleteRange) {
+  if (kind == kWrite || kind == kDelete || kind == kDeleteRange || kind == kExpire) {
     parts.push_back({kind, table, std::move(payload)});
     return parts;
   }
@@ -143,7 +146,7 @@ inline Result<std::vector<ChangePart>> PartsOf(uint8_t kind, uint32_t table, std
     if (kind == kJoint && row == 0 && all.kinds[row] == kStep) continue;
     ChangePart part{all.kinds[row], all.tables[row], all.Payload(row)};
     if (!MayHave(kind, part, parts.empty() ? nullptr : &parts.back())) return Status::Invalid("a part of kind ", int{part.kind});
-    if (part.is_condition() || part.kind == kAdd) {
+    if (part.is_condition() || part.changes_columns()) {
       for (int32_t at = all.lists[row]; at < all.lists[row + 1]; ++at) part.columns.emplace_back(all.names[static_cast<size_t>(at)]);
     }
     if (part.is_condition() && (part.names_columns() == part.columns.empty() || part.columns.size() > kColumnsMax)) {
@@ -195,18 +198,18 @@ inline std::shared_ptr<arrow::DataType> AddendType(const std::shared_ptr<arrow::
   return type->id() == arrow::Type::FLOAT || type->id() == arrow::Type::DOUBLE || arrow::is_decimal(type->id()) ? type : nullptr;
 }
 
-// The schema of `part`'s payload: the table's, or the key columns followed by the values to compare or to add.
+// The schema of `part`'s payload: the table's, or the key columns followed by the values to compare, add or set.
 inline Result<std::shared_ptr<Schema>> SchemaOf(const ChangePart& part, const PlainTable& table) {
   if (part.kind == kWrite) return table.schema;
-  if (part.kind == kDeleteRange || part.kind == kRangesUnchanged) return Status::Invalid("a range has no rows");
-  if (part.columns.empty()) return part.kind == kAdd ? Result<std::shared_ptr<Schema>>(Status::Invalid("no column to add to")) : table.codec->schema();
+  if (part.kind == kDeleteRange || part.kind == kRangesUnchanged || part.kind == kWatermark) return Status::Invalid("it has no rows");
+  if (part.columns.empty()) return part.changes_columns() ? Result<std::shared_ptr<Schema>>(Status::Invalid("no column to change")) : table.codec->schema();
   arrow::FieldVector fields = table.codec->schema()->fields();
   for (auto name = part.columns.begin(); name != part.columns.end(); ++name) {
     const int column = table.schema->GetFieldIndex(*name);
     if (column < 0 || std::find(part.columns.begin(), name, *name) != name) return Status::Invalid("a part names ", *name);
     const auto& field = table.schema->field(column);
     const auto type = part.kind == kAdd ? AddendType(field->type()) : field->type();
-    if (part.kind == kAdd && (type == nullptr || table.IsKey(column) || !table.TakesAdditions(column))) return Status::Invalid("an addition to ", *name);
+    if (part.changes_columns() && (type == nullptr || !table.IsSettable(column))) return Status::Invalid("a change of ", *name);
     fields.push_back(field->nullable() && type == field->type() ? field : arrow::field(*name, type));
   }
   return arrow::schema(std::move(fields));

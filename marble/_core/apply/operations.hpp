@@ -26,11 +26,14 @@ class Operation {
   Result<int64_t> Write() {
     ARROW_RETURN_NOT_OK(given_.Read(part_, target_, context_));
     ARROW_ASSIGN_OR_RAISE(auto rows, table_.expiry.Stamp(given_.rows, context_->time_us));
-    if (!table_.operators.empty()) {
+    if (table_.appends) {
+      rows = Numbered(*rows);
+    } else if (!table_.operators.empty()) {
       ARROW_ASSIGN_OR_RAISE(rows, Merge(*rows));
     } else if (keeps_before_) {
       const KeyGroups groups(*given_.keys);
       RowLookup lookup(&target_, given_, groups.firsts, context_);
+      lookup.IncludeOwnWrites();
       ARROW_RETURN_NOT_OK(lookup.FindInMemory());
       ARROW_RETURN_NOT_OK(KeepBefore(groups, &lookup, rows.get()));
     }
@@ -42,6 +45,7 @@ class Operation {
     ARROW_RETURN_NOT_OK(given_.Read(part_, target_, context_));
     const KeyGroups groups(*given_.keys);
     RowLookup lookup(&target_, given_, groups.firsts, context_);
+    if (target_.keeps_before) lookup.IncludeOwnWrites();
     ARROW_RETURN_NOT_OK(lookup.FindInMemory());
     if (keeps_before_) ARROW_RETURN_NOT_OK(KeepBefore(groups, &lookup, nullptr));
     while (!lookup.done()) ARROW_RETURN_NOT_OK(lookup.ReadFiles({}));
@@ -55,6 +59,57 @@ class Operation {
     if (!context_->owns_locks && target_.locks.Conflicts(range)) return context_->Refuse({"locked"});
     if (table_.lower && !KeyRange{*table_.lower, table_.upper}.Covers(range)) return context_->Refuse({"moved"});
     return RangeDelete(std::move(range), &target_, context_).Run(keeps_before_);
+  }
+
+  // Deletes those of the keys whose rows have expired. The others were written or deleted after the leader had found them.
+  Result<int64_t> Expire() {
+    ARROW_RETURN_NOT_OK(given_.Read(part_, target_, context_));
+    const KeyGroups groups(*given_.keys);
+    RowLookup lookup(&target_, given_, groups.firsts, context_);
+    ARROW_RETURN_NOT_OK(lookup.FindInMemory());
+    if (keeps_before_) {
+      ARROW_ASSIGN_OR_RAISE(const bool are_few, ReadBeforeImages(&lookup));
+      ARROW_RETURN_NOT_OK(are_few ? KeepExpiredRows(groups, lookup) : LoseBefore());
+    }
+    while (!lookup.done()) ARROW_RETURN_NOT_OK(lookup.ReadFiles({}));
+    if (const auto spared = FirstRows(groups, lookup, /*expired=*/false); !spared.empty()) {
+      ARROW_ASSIGN_OR_RAISE(auto keys, lookup.GatherKeys(spared));
+      target_.KeepSum(std::move(keys), context_, kExpiryRows);
+    }
+    const auto expired = FirstRows(groups, lookup, /*expired=*/true);
+    if (expired.empty()) return 0;
+    ARROW_ASSIGN_OR_RAISE(auto keys, lookup.GatherKeys(expired));
+    ARROW_RETURN_NOT_OK(target_.Delete(std::move(keys), nullptr, context_->index));
+    return std::ssize(expired);
+  }
+
+  Result<int64_t> AdvanceWatermark() {
+    ARROW_ASSIGN_OR_RAISE(const int64_t time_us, OrMalformed(DecodeWatermark(part_), context_));
+    if (!table_.expiry.by_watermark) return context_->Refuse({"malformed"});
+    if (!context_->owns_locks && !target_.locks.empty()) return context_->Refuse({"locked"});
+    target_.AdvanceWatermark(time_us, context_->index);
+    return 0;
+  }
+
+  // Sets some columns of rows. A key without a row gets one, with defaults or nulls in the other columns.
+  Result<int64_t> Update() {
+    ARROW_RETURN_NOT_OK(given_.Read(part_, target_, context_));
+    ARROW_RETURN_NOT_OK(given_.ResolveColumns(part_, target_, context_));
+    const KeyGroups groups(*given_.keys);
+    RowLookup lookup(&target_, given_, groups.firsts, context_);
+    lookup.IncludeOwnWrites();
+    ARROW_RETURN_NOT_OK(lookup.FindInMemory());
+    ARROW_RETURN_NOT_OK(ReadRowsToMerge(nullptr, &lookup));
+    ARROW_ASSIGN_OR_RAISE(auto rows, Updated(groups, lookup.rows));
+    ARROW_ASSIGN_OR_RAISE(rows, table_.expiry.Stamp(std::move(rows), context_->time_us));
+    for (int i = 0; i < rows->num_columns(); ++i) {
+      if (HasForbiddenNull(*table_.schema->field(i), *rows->column_data(i), 0, rows->num_rows())) return context_->Refuse({.code = "required", .column = i});
+    }
+    if (HasEmptyRow(*rows)) return context_->Refuse({"empty_row"});
+    if (keeps_before_) ARROW_RETURN_NOT_OK(KeepBefore(groups, &lookup, rows.get()));
+    target_.KeepBefore(rows, context_, kUpdatedRows);
+    ARROW_RETURN_NOT_OK(Put(std::move(rows)));
+    return given_.rows->num_rows();
   }
 
   // Adds to numbers of one row, as SQL does: null stays null, and a result that does not fit its column is an error.
@@ -83,6 +138,41 @@ class Operation {
   }
 
  private:
+  // `rows` with the keys that they get in an append-only table.
+  std::shared_ptr<RecordBatch> Numbered(const RecordBatch& rows) {
+    const auto count = static_cast<size_t>(rows.num_rows());
+    std::vector<int64_t> indexes(count, static_cast<int64_t>(context_->index)), places(count);
+    std::iota(places.begin(), places.end(), target_.CountAppended(rows.num_rows()));
+    arrow::ArrayDataVector columns = rows.column_data();
+    auto column = table_.key.end() - 2;
+    for (auto* values : {&indexes, &places}) {
+      columns[static_cast<size_t>(*column++)] = arrow::ArrayData::Make(arrow::int64(), rows.num_rows(), {nullptr, Buffer::FromVector(std::move(*values))}, 0);
+    }
+    given_.keys = nullptr;
+    return RecordBatch::Make(table_.schema, rows.num_rows(), std::move(columns));
+  }
+
+  // One row for each given one. `stored` has an item for each of `groups`.
+  Result<std::shared_ptr<RecordBatch>> Updated(const KeyGroups& groups, std::span<const FoundRow> stored) {
+    const Source defaults = SourceOf(*target_.defaults);
+    std::vector<FoundRow> others;
+    others.reserve(groups.group_of.size());
+    for (const uint32_t group : groups.group_of) others.push_back(stored[group].exists() ? stored[group] : FoundRow{&defaults, 0});
+    const RowPlan plan = PlanOf(others);
+    arrow::ArrayDataVector columns(defaults.columns.size());
+    auto given = given_.rows->column_data().begin();
+    for (const auto* places : {&table_.key, &std::as_const(given_.columns)}) {
+      for (const int column : *places) columns[static_cast<size_t>(column)] = *given++;
+    }
+    for (size_t i = 0; i < columns.size(); ++i) {
+      if (columns[i] != nullptr) continue;
+      auto column = GatherColumn(plan, static_cast<int>(i), defaults.columns[i]->type, /*share=*/false);
+      if (column.status().IsCapacityError()) return context_->Refuse({"rows_too_large"});
+      ARROW_ASSIGN_OR_RAISE(columns[i], std::move(column));
+    }
+    return RecordBatch::Make(table_.schema, std::ssize(others), std::move(columns));
+  }
+
   // Null if the sum does not fit.
   static Result<std::shared_ptr<arrow::ArrayData>> Sum(const arrow::ArrayData& value, const arrow::ArrayData& addend) {
     return ForNumbers(*value.type, Result<std::shared_ptr<arrow::ArrayData>>(nullptr), [&]<typename Number>(Number) {
@@ -117,9 +207,15 @@ class Operation {
     RowLookup lookup(&target_, given_, groups.firsts, context_);
     lookup.IncludeOwnWrites();
     ARROW_RETURN_NOT_OK(lookup.FindInMemory());
-    ARROW_RETURN_NOT_OK(ReadRowsToMerge(written, &lookup));
+    ARROW_RETURN_NOT_OK(ReadRowsToMerge(&written, &lookup));
     ARROW_ASSIGN_OR_RAISE(auto merged, MergeRows(table_, written, groups, lookup.rows, context_));
+    if (!lookup.expired.empty()) {
+      // A subscriber would merge into the rows that have expired, unless it gets their deletes first.
+      ARROW_ASSIGN_OR_RAISE(auto keys, lookup.GatherKeys(FirstRows(groups, lookup, /*expired=*/true)));
+      target_.KeepSum(std::move(keys), context_, kExpiryRows);
+    }
     if (!keeps_before_) return merged;
+    ARROW_RETURN_NOT_OK(KeepExpiredRows(groups, lookup));
     // One before-image for each key: those that existed, then nulls.
     std::vector<FoundRow> before;
     std::vector<uint32_t> key_rows;
@@ -134,10 +230,10 @@ class Operation {
   }
 
   // Refuses as soon as the stored and written strings of one column exceed 2 GiB. That bounds memory, wherever a replica stores the rows.
-  Status ReadRowsToMerge(const RecordBatch& written, RowLookup* lookup) {
+  Status ReadRowsToMerge(const RecordBatch* written, RowLookup* lookup) {
     std::vector<std::pair<size_t, int64_t>> strings;  // a column, and its stored bytes
-    for (size_t column = 0; column < written.column_data().size(); ++column) {
-      if (arrow::is_binary_like(written.column_data()[column]->type->id())) strings.emplace_back(column, 0);
+    for (size_t column = 0; column < table_.schema->fields().size(); ++column) {
+      if (arrow::is_binary_like(table_.schema->fields()[column]->type()->id())) strings.emplace_back(column, 0);
     }
     for (size_t first = 0; first < lookup->rows.size(); first = lookup->resolved()) {
       if (!lookup->done()) ARROW_RETURN_NOT_OK(lookup->ReadWholeRows());
@@ -149,17 +245,19 @@ class Operation {
       }
     }
     for (const auto& [column, bytes] : strings) {
-      const auto* ends = written.column_data()[column]->GetValues<int32_t>(1);
-      if (bytes + ends[written.num_rows()] - ends[0] > INT32_MAX) return context_->Refuse({"merge_too_large"});
       context_->CountWork(bytes);
+      if (written == nullptr) continue;
+      const auto* ends = written->column_data()[column]->GetValues<int32_t>(1);
+      if (bytes + ends[written->num_rows()] - ends[0] > INT32_MAX) return context_->Refuse({"merge_too_large"});
     }
     return Status::OK();
   }
 
   // Keeps one before-image for each given row. A repeated key replaces what its previous row left. `written` is null for a delete.
   Status KeepBefore(const KeyGroups& groups, RowLookup* lookup, const RecordBatch* written) {
-    while (!lookup->done() && lookup->copied_bytes() <= target_.before_bytes_max) ARROW_RETURN_NOT_OK(lookup->ReadWholeRows());
-    if (!lookup->done()) return LoseBefore();
+    ARROW_ASSIGN_OR_RAISE(const bool are_few, ReadBeforeImages(lookup));
+    if (!are_few) return LoseBefore();
+    ARROW_RETURN_NOT_OK(KeepExpiredRows(groups, *lookup));
     if (groups.firsts.size() == groups.group_of.size()) return KeepRows(*lookup, lookup->rows, groups.firsts);
     const Source source = written == nullptr ? Source() : SourceOf(*written);
     std::vector<FoundRow> newest = lookup->rows, before;
@@ -171,8 +269,27 @@ class Operation {
     }
     return KeepRows(*lookup, before, key_rows);
   }
+  // False if they are too many.
+  Result<bool> ReadBeforeImages(RowLookup* lookup) {
+    while (!lookup->done() && lookup->copied_bytes() <= target_.before_bytes_max) ARROW_RETURN_NOT_OK(lookup->ReadWholeRows());
+    return lookup->done();
+  }
+  // The first given row of each key whose stored row has `expired`, or of each other key.
+  static std::vector<uint32_t> FirstRows(const KeyGroups& groups, const RowLookup& lookup, bool expired) {
+    std::vector<uint32_t> rows;
+    for (size_t group = 0; group < groups.firsts.size(); ++group) {
+      if ((!lookup.expired.empty() && lookup.expired[group].exists()) == expired) rows.push_back(groups.firsts[group]);
+    }
+    return rows;
+  }
+  Status KeepExpiredRows(const KeyGroups& groups, const RowLookup& lookup) {
+    if (lookup.expired.empty()) return Status::OK();
+    std::vector<FoundRow> rows = lookup.expired;
+    std::erase_if(rows, [](FoundRow each) { return !each.exists(); });
+    return KeepRows(lookup, rows, FirstRows(groups, lookup, /*expired=*/true), kExpiryRows);
+  }
   // In slices, to find out early that they are too many: even a null takes the width of its column.
-  Status KeepRows(const RowLookup& lookup, std::span<const FoundRow> rows, std::span<const uint32_t> key_rows) {
+  Status KeepRows(const RowLookup& lookup, std::span<const FoundRow> rows, std::span<const uint32_t> key_rows, uint32_t kind = 0) {
     const auto slice = [](auto all, size_t first) {
       const auto rest = all.subspan(std::min(first, all.size()));
       return rest.first(std::min<size_t>(kGetKeys, rest.size()));
@@ -183,7 +300,7 @@ class Operation {
       if (copy.status().IsCapacityError()) return LoseBefore();
       ARROW_RETURN_NOT_OK(copy.status());
       if ((bytes += AboutBytes(**copy)) > target_.before_bytes_max) return LoseBefore();
-      target_.KeepBefore(*std::move(copy), context_);
+      target_.KeepBefore(*std::move(copy), context_, kind);
     }
     return Status::OK();
   }
@@ -217,15 +334,18 @@ inline Status ExecutePart(const ChangePart& part, WritableTable* table, EntryCon
       case kDelete: return count(operation.Delete());
       case kDeleteRange: return count(operation.DeleteRange());
       case kAdd: return count(operation.Add());
+      case kUpdate: return count(operation.Update());
+      case kExpire: return count(operation.Expire());
+      case kWatermark: return count(operation.AdvanceWatermark());
       default: return Status::UnknownError("an operation of kind ", int{part.kind});
     }
   });
 }
 
-// A prepared transaction must be able to commit later. So it cannot depend on rows that may expire meanwhile.
+// A prepared transaction must be able to commit later. So it cannot depend on rows that may expire meanwhile. A watermark waits for it.
 inline Status CheckPreparable(const ChangePart& part, const WritableTable& target, EntryContext* context) noexcept {
-  const bool reads = part.kind == kAdd || !target.table.operators.empty();
-  return reads && target.table.expiry.exists() ? context->Refuse({"may_expire"}) : Status::OK();
+  const bool reads = part.changes_columns() || !target.table.operators.empty();
+  return reads && target.table.expiry.exists() && !target.table.expiry.by_watermark ? context->Refuse({"may_expire"}) : Status::OK();
 }
 
 // Whether these parts of a BEGIN are conditions on leases, and locks of whole tables. Only those can be rolled back as a whole.

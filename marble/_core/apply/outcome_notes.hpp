@@ -16,9 +16,13 @@
 
 namespace marble {
 
+// Added to a table's id, these name its other kinds of kept rows: UPDATED and EXPIRY in marble/lsm/kept_rows.py.
+constexpr uint32_t kUpdatedRows = 1U << 30, kExpiryRows = 1U << 31;
+
 struct EntryRows {
   std::shared_ptr<arrow::RecordBatch> rows;
   uint64_t index = 0;
+  uint32_t kind = 0;
 };
 
 // Rows of several entries.
@@ -81,7 +85,7 @@ class OutcomeNotes {
         if (part.rows == nullptr) {
           locked->lost_before = std::max(locked->lost_before, part.index);
         } else {
-          bytes_ += AboutBytes(*(*kept)[table].emplace_back(part).rows);
+          bytes_ += AboutBytes(*(*kept)[table | part.kind].emplace_back(part).rows);
         }
       }
     };

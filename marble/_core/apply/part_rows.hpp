@@ -29,9 +29,7 @@ inline Result<std::shared_ptr<RecordBatch>> DecodeRows(const ChangePart& part, c
   ARROW_ASSIGN_OR_RAISE(auto rows, DecodePayload(part.payload, schema));
   if (rows->num_rows() == 0 || !IsValid(*rows)) return Status::Invalid("no valid rows");
   const auto& columns = rows->column_data();
-  for (size_t i = 0; i < table.key.size(); ++i) {
-    if (BreaksKey(*columns[part.kind == kWrite ? static_cast<size_t>(table.key[i]) : i])) return Status::Invalid("a key is null or NaN");
-  }
+  if (table.BreaksKeys(*rows, part.kind == kWrite)) return Status::Invalid("a key is null or NaN");
   for (size_t i = 0; part.kind == kWrite && i < columns.size(); ++i) {
     if (HasForbiddenNull(*schema->fields()[i], *columns[i], 0, rows->num_rows())) return Status::Invalid("a required value is null");
   }
@@ -63,6 +61,16 @@ inline Result<KeyRange> DecodeRange(const ChangePart& part) {
   return std::move(ranges[0]);
 }
 
+inline Result<int64_t> DecodeWatermark(const ChangePart& part) {
+  static const auto kSchema = arrow::schema({arrow::field("time_us", arrow::int64(), false)});
+  ARROW_ASSIGN_OR_RAISE(const auto row, DecodePayload(part.payload, kSchema));
+  if (row->num_rows() != 1 || !IsValid(*row) || HasNull(*row)) return Status::Invalid("no watermark");
+  return NumberAt<int64_t>(ViewColumn(*row->column_data(0)), 0);
+}
+
+// A watermark may expire any row, and the keys of appended rows are not known before they are applied.
+inline bool NeedsWholeTable(const ChangePart& part, const PlainTable& table) { return part.kind == kWatermark || (part.kind == kWrite && table.appends); }
+
 // The payload of a kRangesUnchanged.
 struct ReadRanges {
   std::vector<KeyRange> ranges;
@@ -81,6 +89,10 @@ inline Result<ReadRanges> DecodeReadRanges(const ChangePart& part) {
 // Gives the encoded keys, or the ranges, that `part` reads or changes. The key of a lease is its name.
 inline Status KeysOfPart(const ChangePart& part, const PlainTable& table, std::vector<std::string>* keys, std::vector<KeyRange>* ranges) noexcept {
   return Guarded([&]() -> Status {
+    if (NeedsWholeTable(part, table)) {
+      ranges->emplace_back();
+      return Status::OK();
+    }
     if (part.kind == kDeleteRange) return DecodeRange(part).Value(&ranges->emplace_back());
     if (part.kind == kRangesUnchanged) return DecodeReadRanges(part).Map([](ReadRanges read) { return std::move(read.ranges); }).Value(ranges);
     ARROW_ASSIGN_OR_RAISE(const auto rows, DecodeRows(part, table));
@@ -121,7 +133,7 @@ class PartRows {
       for (size_t i = 0; i < table.key.size(); ++i) key_columns.push_back(rows->column_data(part.kind == kWrite ? written.key[i] : static_cast<int>(i)));
       ARROW_ASSIGN_OR_RAISE(keys, table.codec->EncodeColumns(key_columns, rows->num_rows()));
     }
-    if (may_conflict && target.locks.Conflicts(*keys)) return context->Refuse({"locked"});
+    if (may_conflict && (NeedsWholeTable(part, table) || target.locks.Conflicts(*keys))) return context->Refuse({"locked"});
     if (part.kind == kWrite && previous != nullptr) ARROW_RETURN_NOT_OK(ConvertRows(*previous, table, context));
     if (!part.is_condition() && table.lower && !Within(*table.lower, table.upper)) return context->Refuse({"moved"});
     return Status::OK();

@@ -6,6 +6,7 @@ Thread safety: any thread, with or without the GIL.
 
 cdef cppclass PublishedTable:
     uint64_t index  # the applied index when it was published
+    int64_t watermark_us
     vector[shared_ptr[CState]] states  # of the memtable, and then of each secondary index
 
 
@@ -45,7 +46,7 @@ cdef class Publication:
                 prepared, prepared_changed = self.prepared, True
         changed = []
         for each in tables:
-            changed.append((each.first, [snapshot_of(state) for state in each.second.states]))
+            changed.append((each.first, [snapshot_of(state) for state in each.second.states], each.second.watermark_us))
         return index, time_us, session_count, changed, wrap_prepared(prepared) if prepared_changed else None
 
     def forget(self):
@@ -63,7 +64,7 @@ cdef class Publication:
             for i in range(changed.size()):
                 table = changed[i].get()
                 published = &self.tables[table.table.id]
-                published.index = index
+                published.index, published.watermark_us = index, table.watermark_us
                 published.states.resize(1 + table.indexes.size())
                 published.states[0] = table.memtable.get().Take()
                 for j in range(table.indexes.size()):

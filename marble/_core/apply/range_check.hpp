@@ -56,7 +56,7 @@ class RangeCheck {
     if (range.upper && *range.upper <= range.lower) return Status::OK();
     const PlainTable& table = target_.table;
     const bool expires = table.expiry.exists();
-    const int64_t expired_until = expires ? table.expiry.Until(context_->time_us) : 0;
+    const int64_t expired_until = expires ? target_.ExpiredUntil(*context_) : 0;
     ScanOptions options;
     options.columns = table.key;
     const auto times = static_cast<size_t>(std::ranges::find(options.columns, table.expiry.column) - options.columns.begin());
@@ -76,7 +76,6 @@ class RangeCheck {
       const auto* indexes = batch.indexes->data()->GetValues<uint64_t>(1);
       for (int64_t row = 0; row < batch.rows->num_rows(); ++row) {
         if (indexes[row] <= since_ || indexes[row] == known || indexes[row] == context_->index) continue;
-        // A compaction may have dropped an expired row on other replicas.
         if (expires && Expiry::IsUpTo(*batch.rows->column_data()[times], row, expired_until)) continue;
         return context_->Refuse({.code = "range_changed", .number = indexes[row]});
       }

@@ -115,7 +115,7 @@ class RangeDelete {
   // Counts the rows in the range that have not expired. `collects`: all of them, expired or not, get tombstones.
   arrow::Result<int64_t> Count(const Files& files, bool collects) {
     const Expiry& expiry = table_.expiry;
-    const int64_t until = expiry.exists() ? expiry.Until(context_->time_us) : 0;
+    const int64_t until = expiry.exists() ? target_.ExpiredUntil(*context_) : 0;
     int64_t rows = 0;
     Files unknown;
     for (const StoredFile* file : files) {

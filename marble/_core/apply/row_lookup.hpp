@@ -15,7 +15,8 @@ namespace marble {
 
 class RowLookup {
  public:
-  std::vector<FoundRow> rows;  // for each of `wanted`
+  std::vector<FoundRow> rows;     // for each of `wanted`
+  std::vector<FoundRow> expired;  // the same for rows that have expired and are still stored; empty if there are none
 
   // `wanted`: the rows of `part` whose keys to look up.
   RowLookup(WritableTable* table, const PartRows& part, std::span<const uint32_t> wanted, EntryContext* context)
@@ -27,7 +28,7 @@ class RowLookup {
   // The first step. It leaves the keys that are not in memory to `ReadFiles`.
   Status FindInMemory() {
     ARROW_RETURN_NOT_OK(target_.PrepareLookups());
-    if (table_.expiry.exists()) expired_until_ = table_.expiry.Until(context_->time_us);
+    if (table_.expiry.exists()) expired_until_ = target_.ExpiredUntil(*context_);
     for (uint32_t i = 0; i < rows.size(); ++i) {
       const auto buffered = target_.has_buffered() ? target_.FindBuffered(KeyBytes(*part_.keys, wanted_[i])) : std::nullopt;
       buffered ? Set(i, *buffered) : missing_.push_back(i);
@@ -92,6 +93,14 @@ class RowLookup {
   // Frees what was read from files. Of those rows only `exists` may be asked afterwards.
   void DropCopies() { copies_.clear(); }
 
+  // Copies the keys of the part's rows `key_rows`.
+  Result<std::shared_ptr<RecordBatch>> GatherKeys(std::span<const uint32_t> key_rows) const {
+    const Source source = SourceOf(*RecordBatch::Make(table_.codec->schema(), part_.keys->rows, part_.key_columns));
+    std::vector<FoundRow> keys;
+    for (const uint32_t row : key_rows) keys.push_back({&source, row});
+    return GatherRows(table_.codec->schema(), keys);
+  }
+
   // Copies `found`, whose keys are those of the part's rows `key_rows`. Missing rows become nulls.
   Result<std::shared_ptr<RecordBatch>> Gather(std::span<const FoundRow> found, std::span<const uint32_t> key_rows) const {
     ARROW_ASSIGN_OR_RAISE(auto batch, GatherRows(target_.nullable_schema, found));
@@ -109,7 +118,9 @@ class RowLookup {
 
  private:
   void Set(size_t i, FoundRow found) {
-    if (!found.exists() || !HasExpired(found)) rows[i] = found;
+    const bool has_expired = found.exists() && HasExpired(found);
+    if (has_expired) expired.resize(rows.size());
+    (has_expired ? expired : rows)[i] = found;
   }
   bool HasExpired(FoundRow found) const {
     if (!table_.expiry.exists() || (includes_own_ && found.source->IndexOf(found.row) == context_->index)) return false;

@@ -2,7 +2,7 @@
 
 
 cdef extern from "apply/operations.hpp" namespace "marble" nogil:
-    const uint8_t kWrite, kDelete, kDeleteRange, kTransaction, kConditional, kAdjustment, kJoint, kAdd, kOpenSession, kCloseSession
+    const uint8_t kWrite, kDelete, kDeleteRange, kTransaction, kConditional, kAdjustment, kJoint, kExpire, kAdd, kOpenSession, kCloseSession
     const uint32_t kLeases
 
     cdef cppclass CChangePart "marble::ChangePart":
@@ -97,10 +97,11 @@ cdef extern from "apply/operations.hpp" namespace "marble" nogil:
         uint32_t origin
         unordered_map[uint32_t, CPreviousSchema] previous
         shared_ptr[CSchema] nullable_schema
+        shared_ptr[CRecordBatch] defaults
         optional[CKeyRange] readable
         vector[pair[int, int64_t]] integer_limits
         cbool keeps_before
-        int64_t before_bytes_max, range_bytes_max, index_room
+        int64_t before_bytes_max, range_bytes_max, index_room, watermark_us
         CRowLocks locks
         shared_ptr[CMemtable] memtable
         vector[CSecondaryIndex] indexes
@@ -178,10 +179,11 @@ cdef class TableWriter:
     def __cinit__(self):
         self.core = make_shared[CWritableTable]()
 
-    def define(self, PlainTable table not None, uint32_t origin, nullable_schema, *, readable, integer_limits, before_limits):
+    def define(self, PlainTable table not None, uint32_t origin, defaults, *, readable, integer_limits, before_limits):
         cdef CWritableTable* core = self.core.get()
         core.table, core.origin, core.integer_limits = table.core, origin, integer_limits
-        schema_of(nullable_schema, &core.nullable_schema)
+        batch_of(defaults, &core.defaults)
+        core.nullable_schema = core.defaults.get().schema()
         core.readable.reset()
         if readable is not None:
             core.readable = key_range(readable[0], readable[1])
@@ -220,6 +222,14 @@ cdef class TableWriter:
     @memory_bytes.setter
     def memory_bytes(self, int64_t nbytes):
         self.core.get().SetMemoryBytes(nbytes)
+
+    @property
+    def watermark_us(self):
+        return self.core.get().watermark_us
+
+    @watermark_us.setter
+    def watermark_us(self, int64_t time_us):
+        self.core.get().watermark_us = time_us
 
 
 def keys_of_parts(uint8_t kind, uint32_t table, payload, find):

@@ -39,10 +39,12 @@ class WritableTable {
   uint32_t origin = 0;                                    // the id that it was created with
   std::unordered_map<uint32_t, PreviousSchema> previous;  // by table id
   std::shared_ptr<arrow::Schema> nullable_schema;         // for rows that may be missing
+  std::shared_ptr<arrow::RecordBatch> defaults;           // one row: what an update gives the other columns of a new row
   std::optional<KeyRange> readable;                       // the keys that this partition serves; empty: all
   std::vector<std::pair<int, int64_t>> integer_limits;    // columns that are about to become floats, and the largest magnitude that fits
   bool keeps_before = false;
   int64_t before_bytes_max = 0, range_bytes_max = 0;  // of the before-images of one operation, and of one range delete
+  int64_t watermark_us = INT64_MIN;
   RowLocks locks;
   std::shared_ptr<MemtableCore> memtable;
   std::vector<SecondaryIndex> indexes;
@@ -67,6 +69,11 @@ class WritableTable {
     if (total_bytes_ != nullptr) *total_bytes_ -= memory_bytes_;
     total_bytes_ = std::move(total);
     if (total_bytes_ != nullptr) *total_bytes_ += memory_bytes_;
+  }
+
+  // The highest value of the TTL column that has expired for the current entry.
+  int64_t ExpiredUntil(const EntryContext& context) const {
+    return table.expiry.Until(table.expiry.by_watermark ? Expiry::Wide{watermark_us} : Expiry::Wide{context.time_us});
   }
 
   // Begins a run. Returns false if it has begun already.
@@ -102,7 +109,7 @@ class WritableTable {
   // Sets the savepoint. Returns false if it is set already.
   bool Begin() noexcept {
     if (saved_) return false;
-    saved_ = {run_, buffer_.size(), written_.size(), sums_.size(), before_.size()};
+    saved_ = {run_, watermark_us, buffer_.size(), written_.size(), sums_.size(), before_.size()};
     return true;
   }
   void Commit() noexcept {
@@ -117,6 +124,7 @@ class WritableTable {
     sums_.resize(saved_->sums);
     before_.resize(saved_->before);
     run_ = saved_->run;
+    watermark_us = saved_->watermark_us;
     Commit();
   }
 
@@ -128,10 +136,17 @@ class WritableTable {
   arrow::Status Delete(std::shared_ptr<arrow::RecordBatch> key_rows, std::shared_ptr<const KeyColumn> keys, uint64_t index) {
     return Add({std::move(key_rows), index}, std::move(keys), /*deletes=*/true);
   }
+  void AdvanceWatermark(int64_t time_us, uint64_t index) {
+    watermark_us = std::max(watermark_us, time_us);
+    run_.last_index = index;
+  }
+  // Returns how many rows the current entry has appended before these.
+  int64_t CountAppended(int64_t rows) { return std::exchange(saved_->appended, saved_->appended + rows); }
+
   // `rows` is null if there were too many. marble/lsm/replaced_store.py says which rows each operation has.
-  void KeepBefore(std::shared_ptr<arrow::RecordBatch> rows, EntryContext* context) { Keep(&before_, std::move(rows), context); }
-  // The row that an addition left, which the log does not show.
-  void KeepSum(std::shared_ptr<arrow::RecordBatch> rows, EntryContext* context) { Keep(&sums_, std::move(rows), context); }
+  void KeepBefore(std::shared_ptr<arrow::RecordBatch> rows, EntryContext* context, uint32_t kind = 0) { Keep(&before_, std::move(rows), context, kind); }
+  // What the log does not show, and marble/lsm/outcomes.py keeps in memory.
+  void KeepSum(std::shared_ptr<arrow::RecordBatch> rows, EntryContext* context, uint32_t kind = 0) { Keep(&sums_, std::move(rows), context, kind); }
 
   // Only directly after `Flush`.
   void ClearMemtable(uint64_t index) {
@@ -213,14 +228,16 @@ class WritableTable {
   };
   struct Savepoint {
     RunState run;
+    int64_t watermark_us;
     size_t buffered, written, sums, before;
+    int64_t appended = 0;                                 // by the entry so far
     std::shared_ptr<const State> state = nullptr;         // set by the first flush
     std::shared_ptr<const LowerLayers> layers = nullptr;  // set when files are first dropped
   };
 
-  static void Keep(std::vector<EntryRows>* kept, std::shared_ptr<arrow::RecordBatch> rows, EntryContext* context) {
+  static void Keep(std::vector<EntryRows>* kept, std::shared_ptr<arrow::RecordBatch> rows, EntryContext* context, uint32_t kind) {
     if (rows != nullptr) context->kept_bytes += AboutBytes(*rows);
-    kept->push_back({std::move(rows), context->index});
+    kept->push_back({std::move(rows), context->index, kind});
   }
 
   arrow::Status Add(EntryRows rows, std::shared_ptr<const KeyColumn> keys, bool deletes) {

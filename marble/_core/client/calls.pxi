@@ -73,13 +73,16 @@ cdef extern from "client/call_stream.hpp" namespace "marble" nogil:
     shared_ptr[CCallStream] MakeCalls(const shared_ptr[CStreamWriter]& writer, const shared_ptr[CStreamReader]& reader)
 
 
+cdef extern from "rows/row_rules.hpp" namespace "marble" nogil:
+    cbool IsEmptyRow(const CRecordBatch& rows, int64_t row) except +
+
+
 @cython.final
 cdef class CallTable:
     """A table as its look-ups know it."""
 
     cdef shared_ptr[CCallTable] core
     cdef tuple names
-    cdef int key  # A column that is null where there is no row.
 
     def __cinit__(self, uint32_t group, uint32_t table, key_schema, lookup_schema, cbool local=False):
         cdef shared_ptr[CSchema] keys
@@ -89,7 +92,6 @@ cdef class CallTable:
         schema_of(lookup_schema, &self.core.get().rows)
         raise_status(make_codec(keys, &self.core.get().codec))
         self.names = tuple(lookup_schema.names)
-        self.key = lookup_schema.get_field_index(key_schema.names[0])
 
     cdef CCall scan_head(self, cbool by_index) noexcept:
         cdef CCall head = NoCall()
@@ -112,7 +114,7 @@ cdef class CallTable:
         if row == kAllRows:
             return wrap_batch(found.rows), state_index(found.answer.index, found.answer.value)
         values = {}
-        if found.rows.get().column(self.key).get().IsNull(row):
+        if IsEmptyRow(found.rows.get()[0], row):
             return None
         for column in range(<int>len(self.names)):
             value = point_value(schema.field(column).get().type().get()[0], found.source, column, row)

@@ -12,6 +12,7 @@
 //      compared with the block's bounds. What is remembered stays as it is while the file is there.
 #pragma once
 
+#include "rows/key_codec.hpp"
 #include "lsm/gather.hpp"
 #include "rows/key_sort.hpp"
 #include "lsm/sstable_format.hpp"
@@ -71,13 +72,16 @@ inline bool DescribeFlat(const arrow::DataType& type, FlatColumn* out) noexcept 
   return id == arrow::Type::FIXED_SIZE_BINARY || (bits > 0 && bits % 8 == 0);
 }
 
-// The columns of a file's schema, none if any of them has rows that lie elsewhere: in children, say.
+// The columns of a file's schema, none if any of them has rows that lie elsewhere: in children, say. Nor if a key may be null.
 inline std::vector<FlatColumn> DescribeFlat(const arrow::Schema& schema, const std::vector<int>& key) {
   std::vector<FlatColumn> columns(static_cast<size_t>(schema.num_fields()));
   for (size_t i = 0; i < columns.size(); ++i) {
     if (!DescribeFlat(*schema.field(static_cast<int>(i))->type(), &columns[i])) return {};
   }
-  for (const int column : key) columns[static_cast<size_t>(column)].in_key = true;
+  for (const int column : key) {
+    if (IsNullableKey(*schema.field(column))) return {};
+    columns[static_cast<size_t>(column)].in_key = true;
+  }
   return columns;
 }
 

@@ -209,7 +209,11 @@ class CalledReads {
     auto arrays = rows->column_data();
     for (const int column : layout.key) {
       auto key = arrays[static_cast<size_t>(column)]->Copy();
-      key->buffers[0] = found->data()->buffers[1];
+      std::shared_ptr<Buffer> valid = found->data()->buffers[1];
+      if (key->GetNullCount() != 0) {
+        ARROW_ASSIGN_OR_RAISE(valid, arrow::internal::BitmapAnd(arrow::default_memory_pool(), valid->data(), 0, key->buffers[0]->data(), 0, key->length, 0));
+      }
+      key->buffers[0] = std::move(valid);
       key->null_count = arrow::kUnknownNullCount;
       arrays[static_cast<size_t>(column)] = std::move(key);
     }

@@ -61,7 +61,8 @@ constexpr uint8_t kCreateKeeping = 29;
 constexpr uint8_t kCreateTogether = 30;
 constexpr uint8_t kAlterJointly = 31;
 constexpr uint8_t kJoint = 32;
-constexpr uint8_t kLastKind = kJoint;
+constexpr uint8_t kExpire = 33;
+constexpr uint8_t kLastKind = kExpire;
 
 inline bool IsEntry(uint8_t kind) noexcept { return kind >= kNoop && kind <= kLastKind && kind != kSnapshot; }
 

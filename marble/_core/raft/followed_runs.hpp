@@ -35,7 +35,7 @@ inline Result<std::vector<FollowedRun>> RunsOfEntry(const RecordBatch& batch, co
   for (const ChangePart& part : parts) {
     const auto table = tables.find(part.table);
     if (part.is_condition() || table == tables.end()) continue;
-    if (table->second == nullptr || part.kind == kAdd || part.payload->size() > kJoinedBytesMax) return Status::Invalid("no small, plain part");
+    if (table->second == nullptr || part.kind > kDelete || part.payload->size() > kJoinedBytesMax) return Status::Invalid("no small, plain part");
     ARROW_ASSIGN_OR_RAISE(auto rows, RowsOf(part, *table->second));
     runs.push_back({row, part.kind, part.table, std::move(rows)});
   }
@@ -97,6 +97,7 @@ inline std::vector<uint32_t> TablesOf(const RecordBatch& batch, const Entries& e
     case kWrite:
     case kDelete:
     case kDeleteRange:
+    case kExpire:
     case kAlterTable:
     case kAlterPartitioned:
     case kAlterToFloats:
@@ -114,7 +115,7 @@ inline std::vector<uint32_t> TablesOf(const RecordBatch& batch, const Entries& e
   if (!parts.Read(payload, kind != kTransaction).ok()) return {kAnyTable};
   std::vector<uint32_t> tables;
   for (size_t part = 0; part < parts.kinds.size(); ++part) {
-    const bool changes = parts.kinds[part] < kAbsent || parts.kinds[part] == kAdd;
+    const bool changes = parts.kinds[part] < kAbsent || parts.kinds[part] == kAdd || parts.kinds[part] == kUpdate;
     if (changes && std::ranges::count(tables, parts.tables[part]) == 0) tables.push_back(parts.tables[part]);
   }
   return tables;

@@ -308,7 +308,8 @@ cdef class WriteQueue:
         return entry if len(self.in_flight) < window and self.bytes_in_flight + entry.nbytes <= BYTES_IN_FLIGHT_MAX else None
 
     cdef int send(self, Entry entry) except -1:
-        if not entry.sequence and self.session:
+        # Under an expired session it would be refused, while the entries after it take effect.
+        if self.session and (not entry.sequence or (entry.session != self.session and not entry.unknown)):
             self.sequence += 1
             entry.session, entry.sequence = self.session, self.sequence
         self.ready.popleft()

@@ -1,7 +1,7 @@
 // Which rows of a table with a time to live are gone, and with what others are stamped, as marble/model/table_options.py says it.
 //
 // Ownership: what is returned owns its values. Thread safety: pure.
-// Invariant: time is that of an entry, never a clock's.
+// Invariant: time is that of an entry or a watermark, never a clock's.
 #pragma once
 
 #include <arrow/array/data.h>
@@ -18,15 +18,18 @@
 namespace marble {
 
 struct Expiry {
+  using Wide = __int128_t;
+
   int column = -1;      // below 0: all rows stay
   int64_t ttl_us = 0;
   int64_t unit_ns = 1;  // of that column
   bool stamped = false;
+  bool by_watermark = false;
 
   bool exists() const { return column >= 0; }
 
   // The highest value of the TTL column that has expired at `time_us`.
-  int64_t Until(uint64_t time_us) const { return InUnits<int64_t>(Wide{time_us} - ttl_us); }
+  int64_t Until(Wide time_us) const { return InUnits<int64_t>(time_us - ttl_us); }
   // Whether a row has expired, given that value.
   static bool IsUpTo(const arrow::ArrayData& times, int64_t row, int64_t until) {
     return !times.IsNull(row) && (IsNarrow(times) ? times.GetValues<int32_t>(1)[row] : times.GetValues<int64_t>(1)[row]) <= until;
@@ -44,7 +47,6 @@ struct Expiry {
   }
 
  private:
-  using Wide = __int128_t;
   static constexpr int64_t kDayMs = 86'400'000;
 
   static bool IsNarrow(const arrow::ArrayData& times) { return times.type->id() == arrow::Type::DATE32; }

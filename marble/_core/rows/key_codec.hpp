@@ -8,6 +8,7 @@
 //   float32, float64          big-endian IEEE bits; all bits flipped if negative, else the sign bit; -0.0 becomes 0.0
 //   fixed_size_binary         its bytes
 //   string, binary (large)    its bytes with 00 written as 00 FF, then 00 00
+// A nullable column has one more byte in front: 01 before a value, or 02 before zeros of its width or an empty string. So nulls sort last.
 // Ownership: `Encode` copies; a KeyColumn owns its bytes and never changes afterwards.
 // Thread safety: all functions are pure; a KeyColumn may be read from any thread.
 // Invariants:
@@ -25,6 +26,7 @@
 #include <arrow/result.h>
 #include <arrow/type.h>
 #include <arrow/util/bit_util.h>
+#include <arrow/util/key_value_metadata.h>
 
 #include <bit>
 #include <cstdint>
@@ -156,12 +158,18 @@ inline void AllocateKeyBytes(KeyColumn* keys) {
   std::memset(keys->bytes.get() + keys->total, 0, 8);
 }
 
+// Arrow's own flag cannot tell, since fields are nullable by default. See NULLABLE_KEY in marble/model/metadata.py.
+inline bool IsNullableKey(const arrow::Field& field) { return field.metadata() != nullptr && field.metadata()->Contains("marble.nullable_key"); }
+
 class KeyCodec {
  public:
+  static constexpr char kPresent = 1, kNull = 2;
+
   enum class Kind : uint8_t { kBool, kUnsigned, kSigned, kFloat, kDecimal, kFixedBytes, kBytes, kLargeBytes };
   struct Part {
     Kind kind;
-    int64_t width;  // bytes of the encoding; 0 for kBytes and kLargeBytes
+    int64_t width;  // bytes of a value's encoding; 0 for kBytes and kLargeBytes
+    bool nullable = false;
   };
 
   static arrow::Status Make(std::shared_ptr<arrow::Schema> schema, std::shared_ptr<const KeyCodec>* out) noexcept {
@@ -215,9 +223,10 @@ class KeyCodec {
       AllocateKeyBytes(keys.get());
       uint8_t* at = keys->bytes.get();
       for (size_t i = 0; i < columns.size(); at += parts_[i].width, ++i) {
-        ARROW_RETURN_NOT_OK(PutFixed(parts_[i], *columns[i], rows, [at, width = fixed_](int64_t row) {
-          return at + row * width;
-        }));
+        at += parts_[i].nullable;
+        const auto place = [at, width = fixed_](int64_t row) { return at + row * width; };
+        ARROW_RETURN_NOT_OK(PutFixed(parts_[i], *columns[i], rows, place));
+        if (parts_[i].nullable) MarkNulls(parts_[i], *columns[i], place);
       }
       return keys;
     }
@@ -228,6 +237,7 @@ class KeyCodec {
     for (int64_t row = 0; row < rows; ++row) cursors[row] = static_cast<uint64_t>(keys->data(row) - keys->bytes.get());
     for (size_t i = 0; i < columns.size(); ++i) {
       const Part& part = parts_[i];
+      for (int64_t row = 0; part.nullable && row < rows; ++row) keys->bytes[cursors[row]++] = columns[i]->IsNull(row) ? kNull : kPresent;
       if (part.kind == Kind::kBytes) {
         PutBytes<int32_t>(*columns[i], rows, zeros[i], keys->bytes.get(), cursors.get());
       } else if (part.kind == Kind::kLargeBytes) {
@@ -238,6 +248,7 @@ class KeyCodec {
           cursors[row] += static_cast<uint64_t>(part.width);
           return to;
         }));
+        if (part.nullable) MarkNulls(part, *columns[i], [&](int64_t row) { return keys->bytes.get() + cursors[row] - part.width; });
       }
     }
     return keys;
@@ -302,7 +313,8 @@ class KeyCodec {
                                         ", which cannot be a key: use an integer, float32, float64, bool, date, time, "
                                         "timestamp, duration, decimal, string, binary or fixed_size_binary");
       }
-      fixed_ += part.width;
+      part.nullable = IsNullableKey(*field);
+      fixed_ += part.width + part.nullable;
       variable_ = variable_ || part.width == 0;
       parts_.push_back(part);
     }
@@ -326,7 +338,7 @@ class KeyCodec {
       return arrow::Status::Invalid("key column '", field->name(), "' has ", column.length, " rows of ", rows);
     }
     ARROW_RETURN_NOT_OK(arrow::internal::ValidateArray(column));
-    if (column.buffers[0] != nullptr && column.GetNullCount() > 0) {
+    if (!parts_[static_cast<size_t>(i)].nullable && column.buffers[0] != nullptr && column.GetNullCount() > 0) {
       const uint8_t* validity = column.buffers[0]->data();
       int64_t row = 0;
       while (row < rows - 1 && arrow::bit_util::GetBit(validity, column.offset + row)) ++row;
@@ -336,6 +348,15 @@ class KeyCodec {
     return arrow::Status::OK();
   }
 
+  // `place` gives where a row's value is. Arrow leaves any bytes under a null.
+  template <typename Place>
+  static void MarkNulls(const Part& part, const arrow::ArrayData& column, Place place) {
+    for (int64_t row = 0; row < column.length; ++row) {
+      place(row)[-1] = column.IsNull(row) ? kNull : kPresent;
+      if (column.IsNull(row)) std::memset(place(row), 0, static_cast<size_t>(part.width));
+    }
+  }
+
   // Whether there are zeros to be written as two bytes: mostly not, and one look at all rows together is cheap.
   template <typename Offset>
   static bool HasZeros(const arrow::ArrayData& column, int64_t rows, const Offset* offsets) noexcept {
@@ -343,7 +364,7 @@ class KeyCodec {
     return std::memchr(column.buffers[2]->data() + offsets[0], 0, static_cast<size_t>(offsets[rows] - offsets[0]));
   }
 
-  // `zeros` becomes whether the column has any.
+  // `zeros` becomes whether the column has any, or nulls.
   template <typename Offset>
   arrow::Status AddLengths(const arrow::ArrayData& column, int i, int64_t rows, uint64_t* lengths,
                            std::vector<bool>* zeros) const {
@@ -361,9 +382,13 @@ class KeyCodec {
       }
       lengths[row] += static_cast<uint64_t>(end - first) + 2;
     }
-    if (!HasZeros(column, rows, offsets)) return arrow::Status::OK();
+    if (column.GetNullCount() == 0 && !HasZeros(column, rows, offsets)) return arrow::Status::OK();
     (*zeros)[static_cast<size_t>(i)] = true;
     for (int64_t row = 0; row < rows; ++row) {
+      if (column.IsNull(row)) {
+        lengths[row] -= static_cast<uint64_t>(offsets[row + 1] - offsets[row]);
+        continue;
+      }
       uint64_t count = 0;
       for (int64_t at = offsets[row]; at < offsets[row + 1]; ++at) count += data[at] == 0;
       lengths[row] += count;
@@ -416,7 +441,7 @@ class KeyCodec {
     }
     for (int64_t row = 0; row < rows; ++row) {
       uint8_t* to = bytes + cursors[row];
-      for (Offset at = offsets[row]; at < offsets[row + 1]; ++at) {
+      for (Offset at = offsets[row], end = column.IsNull(row) ? at : offsets[row + 1]; at < end; ++at) {
         const uint8_t byte = data[at];
         *to++ = byte;
         if (byte == 0) *to++ = 0xFF;
@@ -445,7 +470,7 @@ class KeyCodec {
     const Float* values = column.GetValues<Float>(1);
     for (int64_t row = 0; row < rows; ++row) {
       Float value = values[row];
-      if (value != value) {
+      if (value != value && !column.IsNull(row)) {
         const auto& name = schema_->field(static_cast<int>(&part - parts_.data()))->name();
         return arrow::Status::Invalid("key column '", name, "' is NaN in row ", row,
                                       ": NaN equals nothing, not even itself");

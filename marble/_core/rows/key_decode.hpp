@@ -31,6 +31,7 @@ class KeyDecoder {
       const KeyCodec::Part part = codec.parts()[i];
       auto column = arrow::ArrayData::Make(codec.schema()->field(static_cast<int>(i))->type(),
                                            static_cast<int64_t>(keys.size()), {nullptr, nullptr}, 0);
+      if (part.nullable) ARROW_RETURN_NOT_OK(TakeValidity(&keys, column.get()));
       if (part.kind == KeyCodec::Kind::kBytes) {
         ARROW_RETURN_NOT_OK(TakeBytes<int32_t>(&keys, column.get()));
       } else if (part.kind == KeyCodec::Kind::kLargeBytes) {
@@ -67,6 +68,18 @@ class KeyDecoder {
 
  private:
   static arrow::Status TooShort() { return arrow::Status::Invalid("a key ends too early"); }
+
+  static arrow::Status TakeValidity(std::vector<std::string_view>* keys, arrow::ArrayData* column) {
+    ARROW_ASSIGN_OR_RAISE(column->buffers[0], arrow::AllocateEmptyBitmap(column->length));
+    column->null_count = arrow::kUnknownNullCount;
+    int64_t row = 0;
+    for (std::string_view& key : *keys) {
+      if (key.empty()) return TooShort();
+      arrow::bit_util::SetBitTo(column->buffers[0]->mutable_data(), row++, key[0] == KeyCodec::kPresent);
+      key.remove_prefix(1);
+    }
+    return arrow::Status::OK();
+  }
 
   // Takes the first bytes of each key.
   static arrow::Status TakeFixed(const KeyCodec::Part& part, std::vector<std::string_view>* keys,

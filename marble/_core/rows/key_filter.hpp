@@ -204,6 +204,7 @@ class KeyFilter {
     size_t used = 0;
     for (size_t column = 0; column < codec_.parts().size(); ++column) {
       const Demand* equal = nullptr;
+      if (codec_.parts()[column].nullable) start += KeyCodec::kPresent;  // Null passes no comparison.
       for (const Demand& demand : demands_) {
         if (demand.column != column) continue;
         ++used;

@@ -70,6 +70,7 @@ inline void AppendKeySigned(int64_t number, int64_t width, std::string* key) {
 
 // Appends the encoding of one value of a key; false if that is left to others. May throw std::bad_alloc.
 inline bool AppendKeyPart(const KeyCodec::Part& part, const arrow::DataType& type, PyObject* value, std::string* key) {
+  if (part.nullable) key->push_back(KeyCodec::kPresent);
   switch (type.id()) {
     case arrow::Type::BINARY:
     case arrow::Type::LARGE_BINARY:

@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <memory>
+#include <numeric>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -76,8 +77,17 @@ struct PlainTable {
   std::vector<MergeOperator> operators;         // of each column; none: a row replaces the one with its key
   std::shared_ptr<arrow::RecordBatch> lacking;  // one row of the columns that a writer may leave out; null: there are none
   int64_t rows_max = INT64_MAX;                 // of one write in a previous schema, whose new columns each replica fills in
+  bool appends = false;                         // The last two key columns are the log index and the row's place in its entry.
 
-  bool TakesAdditions(int column) const { return operators.empty() && !(expiry.stamped && column == expiry.column); }
+  // Whether an addition or an update may name it.
+  bool IsSettable(int column) const { return operators.empty() && !appends && !IsKey(column) && !(expiry.stamped && column == expiry.column); }
+  // `is_row`: `rows` have all columns; else they begin with the key's.
+  bool BreaksKeys(const arrow::RecordBatch& rows, bool is_row) const {
+    for (size_t i = 0; i < key.size(); ++i) {
+      if (BreaksKey(*rows.column_data()[is_row ? static_cast<size_t>(key[i]) : i], codec->parts()[i].nullable)) return true;
+    }
+    return is_row && codec->parts()[0].nullable && HasEmptyRow(rows);
+  }
 
   // `places`: where the key's columns are in `rows`. Null: they cannot be encoded.
   std::shared_ptr<const KeyColumn> EncodeKeys(const arrow::RecordBatch& rows, const std::vector<int>& places) const {
@@ -94,10 +104,7 @@ struct PlainTable {
 
   // Whether `rows`, which have this schema, are right.
   bool Holds(const arrow::RecordBatch& rows) const {
-    if (rows.num_rows() == 0 || !IsValid(rows)) return false;
-    for (const int column : key) {
-      if (BreaksKey(*rows.column_data(column))) return false;
-    }
+    if (rows.num_rows() == 0 || !IsValid(rows) || BreaksKeys(rows, /*is_row=*/true)) return false;
     const auto& columns = rows.column_data();
     for (size_t i = 0; i < columns.size(); ++i) {
       if (HasForbiddenNull(*schema->fields()[i], *columns[i], 0, rows.num_rows())) return false;
@@ -107,12 +114,9 @@ struct PlainTable {
   }
   // Whether the first columns of `rows` are keys that are right.
   bool HoldsKeys(const arrow::RecordBatch& rows) const {
-    if (rows.num_rows() == 0 || !IsValid(rows)) return false;
-    std::vector<int> places;
-    for (int i = 0; i < static_cast<int>(key.size()); ++i) {
-      if (BreaksKey(*rows.column_data(i))) return false;
-      places.push_back(i);
-    }
+    if (rows.num_rows() == 0 || !IsValid(rows) || BreaksKeys(rows, /*is_row=*/false)) return false;
+    std::vector<int> places(key.size());
+    std::iota(places.begin(), places.end(), 0);
     return TakesKeys(rows, places);
   }
   bool IsKey(int column) const { return std::find(key.begin(), key.end(), column) != key.end(); }

@@ -51,12 +51,13 @@ cdef object made(const CResult[shared_ptr[CRecordBatch]]& batch):
 @cython.final
 cdef class PlainTable:
     def __cinit__(self, uint32_t table, schema, key, bytes lower=None, bytes upper=None, *,
-                  deletes=False, expiry=None, operators=(), lacking=None, rows_max=None):
-        self.core.id = table
+                  deletes=False, expiry=None, operators=(), lacking=None, rows_max=None, appends=False):
+        self.core.id, self.core.appends = table, appends
         if rows_max is not None:
             self.core.rows_max = rows_max
         if expiry is not None:
-            self.core.expiry.column, self.core.expiry.ttl_us, self.core.expiry.unit_ns, self.core.expiry.stamped = expiry
+            self.core.expiry.column, self.core.expiry.ttl_us, self.core.expiry.unit_ns = expiry[:3]
+            self.core.expiry.stamped, self.core.expiry.by_watermark = expiry[3:]
         for number in operators:
             self.core.operators.push_back(<MergeOperator><uint8_t>number)
         if lacking is not None:

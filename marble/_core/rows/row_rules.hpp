@@ -5,6 +5,7 @@
 #pragma once
 
 #include <arrow/array/data.h>
+#include <arrow/record_batch.h>
 #include <arrow/type.h>
 #include <arrow/util/bit_run_reader.h>
 #include <arrow/util/bitmap_ops.h>
@@ -12,20 +13,32 @@
 #include <algorithm>
 #include <cmath>
 #include <cstdint>
-#include <span>
 
 namespace marble {
 
-// Whether `column`, which has no nulls, is one of floats, of which one `is` so.
-template <typename Is>
-bool HasFloat(const arrow::ArrayData& column, Is is) {
-  const auto has = [&]<typename Float>(Float) { return std::ranges::any_of(std::span(column.GetValues<Float>(1), static_cast<size_t>(column.length)), is); };
-  return column.type->id() == arrow::Type::FLOAT ? has(float{}) : column.type->id() == arrow::Type::DOUBLE && has(double{});
+// Whether `column` has what a key may not: NaN, which has no order, or a null unless it is `nullable`.
+inline bool BreaksKey(const arrow::ArrayData& column, bool nullable) {
+  const auto has_nan = [&]<typename Float>(Float) {
+    const Float* values = column.GetValues<Float>(1);
+    for (int64_t row = 0; row < column.length; ++row) {
+      if (std::isnan(values[row]) && column.IsValid(row)) return true;
+    }
+    return false;
+  };
+  if (!nullable && column.GetNullCount() != 0) return true;
+  return column.type->id() == arrow::Type::FLOAT ? has_nan(float{}) : column.type->id() == arrow::Type::DOUBLE && has_nan(double{});
 }
 
-// Whether `column` has what no key may have: a null, or NaN, which has no order.
-inline bool BreaksKey(const arrow::ArrayData& column) {
-  return column.GetNullCount() != 0 || HasFloat(column, [](double each) { return std::isnan(each); });
+// A row of nothing but nulls stands for a missing one, so no table stores it.
+inline bool IsEmptyRow(const arrow::RecordBatch& rows, int64_t row) {
+  return std::ranges::all_of(rows.column_data(), [row](const auto& column) { return column->IsNull(row); });
+}
+inline bool HasEmptyRow(const arrow::RecordBatch& rows) {
+  if (std::ranges::any_of(rows.column_data(), [](const auto& column) { return column->GetNullCount() == 0; })) return false;
+  for (int64_t row = 0; row < rows.num_rows(); ++row) {
+    if (IsEmptyRow(rows, row)) return true;
+  }
+  return false;
 }
 
 // Whether `field`, or one that is nested in it, forbids nulls. The keys of a map are Arrow's to check.

@@ -4,7 +4,8 @@ Everything decoded here is untrusted input: see `marble.transport.wire.json_valu
 
 A table is ``{"id": i, "name": name, "key": [name, ...], "schema": base64 of the schema as an IPC message, "options": o}``, where each
 option that is as usual may be left out: ``{"compression": "lz4" or "zstd", "ttl_column": name, "ttl_us": n, "ttl_stamped": true,
-"merge": {column: operator, ...}}``. One that keeps what its changes replace has ``"keep_before": true``, which stands among the options
+"merge": {column: operator, ...}}``, and the fields of `TableOptions` from ``ttl_watermark`` on.
+One that keeps what its changes replace has ``"keep_before": true``, which stands among the options
 where a table is to be made. One that was altered has ``"altered"``, too: base64 of what `marble.lsm.payload` makes of its latest
 definitions. One with indexes has ``"indexes": [[column, ...], ...]``. One whose rows are spread over partitions has
 ``"partitions": {"by": [column, ...], "voters": [[node, ...], ...], "replicas": n}``, and if they have ranges of keys ``"ranges"``: base64
@@ -80,6 +81,11 @@ class _Options(Message):
     keep_before: bool = False
     metadata: str | None = None
     merge: dict[str, str] | None = None
+    ttl_watermark: bool = False
+    nullable_key: tuple[str, ...] = ()
+    explicit_partitions: bool = False
+    append_only: bool = False
+    queue_bytes_max: int = 0
 
 
 class _Partitions(Message):
@@ -180,15 +186,9 @@ def _look_at(fields: Iterable[pa.Field]) -> None:
 
 
 def _encode_options(options: TableOptions) -> _Options:
-    return _Options(
-        compression=options.compression,
-        ttl_column=options.ttl_column,
-        ttl_us=options.ttl_us,
-        ttl_stamped=options.ttl_stamped,
-        keep_before=options.keep_before,
-        metadata=encode_metadata(options.metadata).decode() if options.metadata else None,
-        merge=dict(options.merge) or None,
-    )
+    plain = {name: getattr(options, name) for name in _Options.__struct_fields__}
+    metadata = encode_metadata(options.metadata).decode() if options.metadata else None
+    return _Options(**plain | {"metadata": metadata, "merge": dict(options.merge) or None})
 
 
 def _decode_options(given: _Options, schema: pa.Schema) -> TableOptions:
@@ -196,15 +196,9 @@ def _decode_options(given: _Options, schema: pa.Schema) -> TableOptions:
     merge = given.merge or {}
     if unknown := merge.keys() - schema.names:
         raise UsageError(f"merge operators: the table has no column {min(unknown)[:80]!r}")
-    return TableOptions(
-        compression=given.compression,
-        ttl_column=given.ttl_column,
-        ttl_us=given.ttl_us,
-        ttl_stamped=given.ttl_stamped,
-        keep_before=given.keep_before,
-        metadata=metadata_of(schema) if given.metadata is None else decode_metadata(given.metadata),
-        merge=tuple((column, merge[column]) for column in schema.names if column in merge),
-    )
+    metadata = metadata_of(schema) if given.metadata is None else decode_metadata(given.metadata)
+    ordered = tuple((column, merge[column]) for column in schema.names if column in merge)
+    return TableOptions(**msgspec.structs.asdict(given) | {"metadata": metadata, "merge": ordered})
 
 
 class Creation(NamedTuple):

@@ -22,7 +22,7 @@ from marble.model.leases import LEASES
 from marble.model.machine import Result
 from marble.types import EntryKind
 
-DATA_KINDS = {*payload.OPERATION_KINDS, *payload.TOGETHER}
+DATA_KINDS = {*payload.OPERATION_KINDS, *payload.TOGETHER, EntryKind.EXPIRE}
 
 
 class ReferenceMachine(TableMachine):
@@ -60,7 +60,7 @@ class ReferenceMachine(TableMachine):
         try:
             if real is EntryKind.JOINT:
                 return Result(self._steps.take(index, self._applier.time_us, data))
-            if real in payload.OPERATION_KINDS:
+            if real not in payload.TOGETHER:
                 return Result(self.operate([payload.Operation(real, table, data)], index))
             return Result(self.operate(parts_of(real, data), index))
         except (UsageError, ConditionError, MovedError, UnavailableError) as error:

@@ -1,4 +1,4 @@
-"""Writes, deletes, range deletes and additions in Python. All operations of an entry are planned before the first row changes."""
+"""All kinds of operations in Python. All operations of an entry are planned before the first row changes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from marble.lsm.keyrange import KeyRange
 from marble.lsm.tree import Tree
 from marble.lsm.view import TableView, in_one_batch, reader_of
 from marble.model.additions import addend_type
-from marble.model.alteration import carried
+from marble.model.alteration import carried, default_of
 from marble.model.key_ranges import KeySpan, moved
 from marble.model.schema import TableInfo
 from marble.model.selection import filter_rows, take_rows
@@ -47,7 +47,7 @@ def apply_steps(steps: Sequence[_Step], index: int, time_us: int) -> Applied:
         applied.touched.add(step.tree.info.id)
         if step.is_sum:
             applied.sums.append((step.tree.info.origin, step.batch))
-        if step.tree.info.options.keep_before:
+        if step.tree.info.options.keep_before and step.kind is not EntryKind.EXPIRE:
             applied.replaced.append((step.tree.info.origin, step.replaced))
     return applied
 
@@ -105,6 +105,14 @@ class _Step:
             existing = self.batch.filter(_view(self.tree, time_us).has(self.batch))
             self.tree.bury(self.batch, index)
             return len({*KeyCodec(existing.schema).encode(existing).to_pylist()})
+        if self.kind is EntryKind.EXPIRE:
+            is_stored, lives = (_view(self.tree, each).has(self.batch) for each in (None, time_us))
+            if (expired := self.batch.filter(pc.and_not(is_stored, lives))).num_rows:
+                self.tree.bury(expired, index)
+            return len({*expired.column(0).to_pylist()})
+        if self.kind is EntryKind.WATERMARK:
+            self.tree.writer.watermark_us = max(self.tree.writer.watermark_us, self.given)
+            return 0
         assert self.keys is not None
         return delete_range(self.tree, self.keys, index, time_us)
 
@@ -161,7 +169,11 @@ def _plan(operation: payload.Operation, tree: Tree, overlay: TransactionOverlay,
             info.promised.check(info.name, row)
         overlay.write(row)
         return _Step(tree, EntryKind.WRITE, row, row.num_rows, is_sum=True, replaced=there)
-    if operation.kind is EntryKind.DELETE:
+    if operation.kind is EntryKind.UPDATE:
+        return _plan_update(operation, tree, overlay, time_us)
+    if operation.kind is EntryKind.WATERMARK:  # Only as the last part of its entry.
+        return _Step(tree, operation.kind, given=payload.decode_watermark(operation.payload, info))
+    if operation.kind in (EntryKind.DELETE, EntryKind.EXPIRE):
         keys = payload.decode_keys(operation.payload, info)
         if info.span is not None:
             _check_span(info, info.span, keys)
@@ -181,6 +193,26 @@ def _plan(operation: payload.Operation, tree: Tree, overlay: TransactionOverlay,
     if several:
         overlay.delete_range(keys_in)
     return _Step(tree, operation.kind, keys=keys_in, replaced=replaced)
+
+
+def _plan_update(operation: payload.Operation, tree: Tree, overlay: TransactionOverlay, time_us: int) -> _Step:
+    info = tree.info
+    keys, values = payload.decode_update(operation, former := info.as_of(operation.table))
+    if info.span is not None:
+        _check_span(info, info.span, keys)
+    values, there = renamed(values, former, info), overlay.look_up(keys)
+    defaults = pa.record_batch([default_of(info, field) for field in info.schema], schema=there.schema)
+    places = [at if found else len(there) for at, found in enumerate(there.column(info.key[0]).is_valid().to_pylist())]
+    others = take_rows(pa.concat_batches([there, defaults]), places)
+    columns = [
+        next(each for each in (keys, values, others) if name in each.schema.names)[name] for name in info.schema.names
+    ]
+    rows = stamped(pa.record_batch(columns, schema=info.schema), info.options, time_us)
+    if info.promised is not None:
+        info.promised.check(info.name, rows)
+    replaced = before_write(overlay.look_up, rows, info) if info.options.keep_before else None
+    overlay.write(rows)
+    return _Step(tree, EntryKind.WRITE, rows, rows.num_rows, replaced=replaced)
 
 
 def _check_span(info: TableInfo, span: KeySpan, keys: pa.RecordBatch) -> None:

@@ -60,7 +60,12 @@ def keys_of(part: payload.Condition | payload.Operation, info: TableInfo) -> Key
         rows = payload.decode_rows(part.payload, written).select(list(written.key))
     elif part.kind is EntryKind.ADD:
         rows = payload.decode_addition(part, written)[0]
-    elif part.kind is EntryKind.DELETE:
+    elif part.kind is EntryKind.UPDATE:
+        rows = payload.decode_update(part, written)[0]
+    elif part.kind is EntryKind.WATERMARK:
+        payload.decode_watermark(part.payload, info)
+        return Keys(ranges=((b"", None),))
+    elif part.kind in (EntryKind.DELETE, EntryKind.EXPIRE):
         rows = payload.decode_keys(part.payload, written)
     else:
         return Keys(ranges=(payload.decode_range(part.payload),))

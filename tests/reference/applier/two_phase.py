@@ -73,7 +73,8 @@ class TwoPhase:
 
         def check_preparable(operation: payload.Operation) -> None:
             info = self.working.table(operation.table)
-            if info.options.ttl_column and (operation.kind is EntryKind.ADD or info.options.merge):
+            expires_by_time = info.options.ttl_column and not info.options.ttl_watermark
+            if expires_by_time and (operation.kind in payload.COLUMN_KINDS or info.options.merge):
                 raise UsageError(
                     f"table {info.name!r}: a transaction over several partitions cannot add to rows that expire, nor change any "
                     "if they are merged: change one partition at a time, or choose partition_by so that what belongs together has the "
