@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("options", [["--batch=10000"], ["--batch=2500", "--hashed"]], ids=" ".join)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("options", [["--batch=10000"], ["--batch=2500", "--hashed", "--workers"]], ids=" ".join)
 def test_all_queries_equal_duckdb(options: list[str]) -> None:
     command = [sys.executable, Path(__file__).with_name("nexmark"), "--events=110000", *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

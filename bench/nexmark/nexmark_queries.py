@@ -17,12 +17,16 @@ HOP, GAP, DAY = 5_000, 1_000, 100_000
 
 
 class State(NamedTuple):
-    """A table. ``keep`` is "first", or the column whose largest value stays."""
+    """A table; without a ``key``, a queue. ``keep`` is "first", or the column whose largest value stays.
+
+    With a ``ttl``, a row expires when the watermark is so far past its column "time".
+    """
 
     key: str
     values: str = ""
     merge: dict[str, str] | None = None
     keep: str | None = None
+    ttl: int | None = None
 
     @property
     def schema(self) -> pa.Schema:
@@ -34,14 +38,16 @@ class Query(NamedTuple):
     tables: dict[str, State]
     sql: str
     """The same answer, from all events."""
+    second_stage: Callable[[Any, pa.RecordBatch], None] | None = None
+    """Consumes the queue "shuffle"."""
 
 
 QUERIES: dict[str, Query] = {}
 TIMERS = State("deadline id")
 
 
-def query(sql: str, **tables: State) -> Callable[[Callable[[Any, Events], None]], None]:
-    return lambda process: QUERIES.update({process.__name__: Query(process, tables, sql)})
+def query(sql: str, second_stage: Any = None, **tables: State) -> Callable[[Callable[[Any, Events], None]], None]:
+    return lambda process: QUERIES.update({process.__name__: Query(process, tables, sql, second_stage)})
 
 
 def rows(**columns: Any) -> pa.Table:
@@ -56,48 +62,47 @@ def fire(t: Any, watermark: int, deadlines: Any, ids: Any) -> pa.Array:
     return pc.unique(due["id"])
 
 
-def forget(t: Any, table: str, watermark: int, created: pa.RecordBatch) -> None:
-    """Delete the state of persons or auctions once no event refers to them."""
-    t.delete_ranges(table, fire(t, watermark, pc.add(created["time"], HORIZON), created[0]))
-
-
 def buckets(times: pa.Array, width: int) -> np.ndarray:
     return times.to_numpy() // width
 
 
 @query(
     "select auction, seller, state from auctions join persons on seller = person where category = 0 and state < 3",
-    persons=State("person", "state"),
-    timers=TIMERS,
+    persons=State("person", "state time", ttl=HORIZON),
     results=State("auction", "seller state"),
 )
 def q3(t: Any, e: Events) -> None:
     """Auctions of one category by sellers from three states."""
     local, auctions = e.persons.filter(pc.field("state") < 3), e.auctions.filter(pc.field("category") == 0)
-    t.write("persons", local.select(["person", "state"]))
+    t.write("persons", local)
     states = t.get_many("persons", auctions["seller"])["state"]
     t.write("results", rows(auction=auctions["auction"], seller=auctions["seller"], state=states).drop_null())
-    forget(t, "persons", e.watermark, local)
+    t.advance_watermark("persons", e.watermark)
+
+
+def add_up(t: Any, sold: pa.RecordBatch) -> None:
+    t.write("results", rows(category=sold["category"], total=sold["price"], n=pa.repeat(1, len(sold))))
 
 
 @query(
     """select category, sum(price), count(*) from (
         select category, max(price) as price from bids b join auctions a using (auction)
         where b.time between a.time and expires group by auction, category) group by category""",
+    second_stage=add_up,
+    shuffle=State("", "category price"),
     auctions=State("auction", "category time expires"),
     best=State("auction", "category price", {"price": "max"}),
     timers=TIMERS,
     results=State("category", "total n", {"total": "sum", "n": "sum"}),
 )
 def q4(t: Any, e: Events) -> None:
-    """The sum and number of closing prices in each category."""
+    """The sum and number of closing prices in each category. The first stage is keyed by auction, the second by category."""
     t.write("auctions", e.auctions.drop_columns("seller"))
     found, time = t.get_many("auctions", e.bids["auction"]), e.bids["time"]
     in_time = pc.and_(pc.less_equal(found["time"], time), pc.less_equal(time, found["expires"]))
     t.write("best", rows(auction=e.bids["auction"], category=found["category"], price=e.bids["price"]).filter(in_time))
     closed = fire(t, e.watermark, e.auctions["expires"], e.auctions["auction"])
-    sold = t.get_many("best", closed).drop_null()
-    t.write("results", rows(category=sold["category"], total=sold["price"], n=pa.repeat(1, len(sold))))
+    t.write("shuffle", t.get_many("best", closed).drop_columns("auction").drop_null())
     t.delete("auctions", closed)
     t.delete("best", closed)
 
@@ -150,8 +155,8 @@ def q11(t: Any, e: Events) -> None:
 
 @query(
     f"select time // {DAY} as day, count(*), count(distinct bidder), count(distinct auction) from bids group by day",
-    bidder=State("day id"),
-    auction=State("day id"),
+    bidder=State("time id", ttl=DAY),
+    auction=State("time id", ttl=DAY),
     results=State("day", "bids bidder auction", dict.fromkeys(("bids", "bidder", "auction"), "sum")),
 )
 def q15(t: Any, e: Events) -> None:
@@ -160,11 +165,11 @@ def q15(t: Any, e: Events) -> None:
     first, count = days.min(), np.ptp(days) + 1
     sums = {"day": np.arange(first, first + count), "bids": np.bincount(days - first)}
     for name in ("bidder", "auction"):
-        pairs = rows(day=days, id=e.bids[name]).group_by(["day", "id"]).aggregate([])
+        pairs = rows(time=days * DAY, id=e.bids[name]).group_by(["time", "id"]).aggregate([])
         new = pairs.filter(t.get_many(name, pairs)["id"].is_null())
         t.write(name, new)
-        t.delete(name, t.scan(name, between=(None, e.watermark // DAY - 1)).to_table())
-        sums[name] = np.bincount(new["day"].to_numpy() - first, minlength=count)
+        t.advance_watermark(name, e.watermark)
+        sums[name] = np.bincount(buckets(new["time"], DAY) - first, minlength=count)
     t.write("results", rows(**sums))
 
 
@@ -203,17 +208,16 @@ def q19(t: Any, e: Events) -> None:
 
 @query(
     "select bid, auction, price, seller from bids join auctions using (auction) where category = 0",
-    auctions=State("auction", "seller"),
-    timers=TIMERS,
+    auctions=State("auction", "seller time", ttl=HORIZON),
     results=State("bid", "auction price seller"),
 )
 def q20(t: Any, e: Events) -> None:
     """The bids of one category, with their auctions."""
     auctions = e.auctions.filter(pc.field("category") == 0)
-    t.write("auctions", auctions.select(["auction", "seller"]))
+    t.write("auctions", auctions.select(["auction", "seller", "time"]))
     sellers = t.get_many("auctions", e.bids["auction"])["seller"]
     t.write("results", e.bids.select(["bid", "auction", "price"]).append_column("seller", sellers).drop_null())
-    forget(t, "auctions", e.watermark, auctions)
+    t.advance_watermark("auctions", e.watermark)
 
 
 @query(
@@ -227,8 +231,7 @@ def keep_first(t: Any, e: Events) -> None:
 
 @query(
     "select bid, a.auction from bids b asof join auctions a on bidder = seller and b.time >= a.time",
-    offers=State("seller time", "auction"),
-    timers=TIMERS,
+    offers=State("seller time", "auction", ttl=HORIZON),
     results=State("bid", "auction"),
 )
 def as_of(t: Any, e: Events) -> None:
@@ -236,4 +239,4 @@ def as_of(t: Any, e: Events) -> None:
     t.write("offers", e.auctions.select(["seller", "time", "auction"]))
     found = t.scan_many("offers", e.bids["bidder"], between=(None, e.bids["time"]), reverse=True, limit=1)
     t.write("results", rows(bid=e.bids["bid"].take(found["_marble_request"]), auction=found["auction"]))
-    forget(t, "offers", e.watermark, e.persons)
+    t.advance_watermark("offers", e.watermark)

@@ -16,4 +16,7 @@ if __name__ == "__main__":
         QUERIES[name].process(state, batch)
         state.db.put(b"offset", offset.to_bytes(8))
         state.db.flush_wal(sync=True)
+        if (second_stage := QUERIES[name].second_stage) and len(rows := state.consume("shuffle")):
+            second_stage(state, rows)
+            state.db.flush_wal(sync=True)
     pickle.dump((time.perf_counter() - begun, state.scan("results").to_table()), sys.stdout.buffer)

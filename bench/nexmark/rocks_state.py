@@ -27,12 +27,18 @@ class RocksState:
         blocks.set_bloom_filter(10, False)
         blocks.set_block_cache(rocksdict.Cache(64 << 20))
         options.set_block_based_table_factory(blocks)
-        self.db, self._tables = rocksdict.Rdict(str(path), options), tables
+        self.db = rocksdict.Rdict(str(path), options)
+        self._tables = {name: table._replace(key=table.key or "position") for name, table in tables.items()}
+        self._appended = 0
+        self._swept: dict[str, int] = {}
 
     def write(self, name: str, rows: Any) -> None:
         if not len(rows):
             return
         table = self._tables[name]
+        if table.key == "position":
+            self._appended += len(rows)
+            rows = rows.append_column("position", pa.arange(self._appended - len(rows), self._appended))
         width, matrix = len(table.key.split()), _matrix(rows.select(table.schema.names))
         if table.merge or table.keep:
             matrix = _combined(table, matrix)
@@ -51,6 +57,19 @@ class RocksState:
     def delete_ranges(self, name: str, prefixes: Any) -> None:
         """Key by key, because range tombstones slow RocksDB's reads down."""
         self.delete(name, self.scan_many(name, prefixes).select(self._tables[name].key.split()))
+
+    def advance_watermark(self, name: str, watermark: int) -> None:
+        """One scan for each time to live. No query reads a row that has expired, so reads need no filter."""
+        table = self._tables[name]
+        if watermark - self._swept.get(name, 0) >= table.ttl:
+            self._swept[name], rows = watermark, self.scan(name).to_table()
+            self.delete(name, rows.filter(rows["time"].to_numpy() <= watermark - table.ttl).select(table.key.split()))
+
+    def consume(self, name: str) -> pa.Table:
+        """Remove and return the rows of a queue."""
+        rows = self.scan(name).to_table()
+        self.delete(name, rows.select(["position"]))
+        return rows
 
     def get_many(self, name: str, keys: Any) -> pa.RecordBatch:
         is_found, matrix = self._get(name, _matrix(keys))
