@@ -102,8 +102,15 @@ class RocksState:
         self, name: str, lowers: list[bytes], uppers: list[bytes], reverse: bool, limit: int | None
     ) -> pa.RecordBatch:
         schema, cursor, parts, requests = self._tables[name].schema, self.db.iter(), [], []
-        step = cursor.prev if reverse else cursor.next
         for request, (lower, upper) in enumerate(zip(lowers, uppers, strict=True)):
+            if (
+                limit is None
+            ):  # Else it walks over all tombstones beyond the range. For one row, a shared iterator is faster.
+                bounds = rocksdict.ReadOptions()
+                bounds.set_iterate_lower_bound(lower)
+                bounds.set_iterate_upper_bound(upper)
+                cursor = self.db.iter(bounds)
+            step = cursor.prev if reverse else cursor.next
             cursor.seek_for_prev(upper) if reverse else cursor.seek(lower)
             if reverse and cursor.valid() and cursor.key() == upper:
                 step()

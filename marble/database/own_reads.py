@@ -19,7 +19,7 @@ from marble._core.router import Pending
 from marble._core.rows import KeyCodec, copied
 from marble.database.overlay import Overlay, keys_of, needs_stored_rows
 from marble.database.read_set import KeysRead, RangesRead, ReadSet
-from marble.lsm.keyrange import KeyRange, clipped
+from marble.lsm.keyrange import KeyRange, clipped, coalesced
 from marble.lsm.pushdown import push_down
 from marble.model.batches import Batches, first_rows
 from marble.model.refusals import table_dropped
@@ -184,7 +184,7 @@ class OwnReads:
             request.filter,
             keys=keys,
             reverse=request.reverse,
-            ranges=[*map(KeyRange._make, request.ranges)],
+            ranges=request.ranges,
         )
         batches = (pa.RecordBatch.from_arrays(batch.columns, schema=schema) for batch in found)
         if partition is None:
@@ -314,7 +314,7 @@ def _ranges(table: TableInfo, request: ScanRequest) -> list[KeyRange]:
     """Where a new row could change the result."""
     keys = KeyRange(request.lower or b"", request.upper)
     if request.filter is None:
-        return [*clipped([*map(KeyRange._make, request.ranges)], keys)] if request.ranges else [keys]
+        return coalesced(clipped(request.ranges, keys)) if request.ranges else [keys]
     pushed = push_down(table, request.filter)
     listed = pushed.listed
     ranges = listed.ranges() if listed is not None and len(listed.values) <= LISTED_RANGES_MAX else ()

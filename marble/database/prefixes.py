@@ -13,7 +13,7 @@ from marble._core.rows import KeyCodec, prefix_end
 from marble.database.arguments import is_arrow, key_batch, one_batch
 from marble.database.overlay import keys_of
 from marble.errors import UsageError
-from marble.lsm.keyrange import KeyRange
+from marble.lsm.keyrange import Bounds
 from marble.model.schema import TableInfo
 from marble.model.selection import take_rows
 
@@ -23,7 +23,7 @@ REQUEST: Final = "_marble_request"
 _COLUMNS: Final = (pa.Array, pa.ChunkedArray, np.ndarray)
 
 
-def prefix_ranges(table: TableInfo, prefixes: object, between: object) -> list[KeyRange]:
+def prefix_ranges(table: TableInfo, prefixes: object, between: object) -> list[Bounds]:
     """One range for each of `prefixes`. Raises UsageError."""
     leading = _leading_keys(table, prefixes)
     if between is not None and (
@@ -34,7 +34,7 @@ def prefix_ranges(table: TableInfo, prefixes: object, between: object) -> list[K
         return []
     codec = KeyCodec(table.key_schema)
     lowers, lasts = (codec.encode_prefix(_with_bound(table, leading, each)) for each in between or (None, None))
-    return [*map(KeyRange, lowers, map(prefix_end, lasts), strict=True)]
+    return [*zip(lowers, map(prefix_end, lasts), strict=True)]
 
 
 def _leading_keys(table: TableInfo, prefixes: object) -> pa.RecordBatch:
@@ -67,7 +67,7 @@ def _keyed_by(table: TableInfo, columns: tuple[str, ...]) -> TableInfo:
 
 
 def answers(
-    table: TableInfo, rows: pa.RecordBatch, ranges: Sequence[KeyRange], reverse: bool, limit: int | None
+    table: TableInfo, rows: pa.RecordBatch, ranges: Sequence[Bounds], reverse: bool, limit: int | None
 ) -> pa.RecordBatch:
     """Of `rows`, which are in the order of a scan, those of each range in turn, with the column `REQUEST`."""
     ends = sorted({b"", *filter(None, itertools.chain.from_iterable(ranges))})

@@ -993,7 +993,7 @@ class Table:
         pieces = disjoint(ranges) or [NOTHING]
         read = None if columns is None else [*dict.fromkeys([*columns, *info.key])]
         scan = self.scan(read, reverse=reverse, consistency=consistency, validate=validate)
-        lower, upper = self._own_keys(pieces[0].lower, pieces[-1].upper)
+        lower, upper = self._own_keys(pieces[0][0], pieces[-1][1])
         scan._request = replace(scan._request, lower=lower, upper=upper, ranges=tuple(pieces), limit_each=limit)
         rows = scan.to_table()
         with in_one_batch(info):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from operator import attrgetter
+from operator import attrgetter, itemgetter, ne
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -16,6 +16,9 @@ import pyarrow as pa
 from marble._core.rows import KeyCodec, prefix_end
 from marble.errors import UsageError
 from marble.model.schema import TableInfo
+
+type Bounds = tuple[bytes, bytes | None]
+"""A `KeyRange` as a bare tuple. Thousands of these are made three times as fast, and the garbage collector skips them."""
 
 
 class KeyRange(NamedTuple):
@@ -42,17 +45,30 @@ NOTHING = KeyRange(b"", b"")
 """A range without keys."""
 
 
-def clipped(ranges: Sequence[KeyRange], bounds: KeyRange) -> Sequence[KeyRange]:
+def clipped(ranges: Sequence[Bounds], bounds: KeyRange) -> Sequence[Bounds]:
     """What lies in `bounds` of `ranges`, which are disjoint and ascend."""
-    first = bisect_right(ranges, False, key=lambda each: each.upper is None or each.upper > bounds.lower)
-    end = len(ranges) if bounds.upper is None else bisect_left(ranges, bounds.upper, key=attrgetter("lower"))
+    first = bisect_right(ranges, False, key=lambda each: each[1] is None or each[1] > bounds.lower)
+    end = len(ranges) if bounds.upper is None else bisect_left(ranges, bounds.upper, key=itemgetter(0))
     found = [*ranges[first:end]]
     for at in (0, -1) if found else ():
-        found[at] &= bounds
+        found[at] = KeyRange(*found[at]) & bounds
     return [] if bounds.is_empty else found
 
 
-def disjoint(ranges: Sequence[KeyRange]) -> list[KeyRange]:
+def coalesced(ranges: Sequence[Bounds]) -> list[KeyRange]:
+    """The keys of `ranges`, which are disjoint and ascend, with those joined that touch."""
+    if not ranges:
+        return []
+    lowers, uppers = zip(*ranges, strict=True)
+    gaps = [*map(ne, uppers, lowers[1:], strict=False)]
+    return [
+        *map(
+            KeyRange, itertools.compress(lowers, [True, *gaps]), itertools.compress(uppers, [*gaps, True]), strict=True
+        )
+    ]
+
+
+def disjoint(ranges: Sequence[Bounds]) -> list[Bounds]:
     """The keys of `ranges` in ascending pieces, so that each range consists of whole pieces."""
     steps: dict[bytes, int] = {}
     for lower, upper in ranges:
@@ -62,8 +78,7 @@ def disjoint(ranges: Sequence[KeyRange]) -> list[KeyRange]:
                 steps[upper] = steps.get(upper, 0) - 1
     ends = sorted(steps)
     depths = itertools.accumulate(map(steps.__getitem__, ends))
-    pieces = itertools.starmap(KeyRange, itertools.zip_longest(ends, ends[1:]))
-    return [*itertools.compress(pieces, depths)]
+    return [*itertools.compress(itertools.zip_longest(ends, ends[1:]), depths)]
 
 
 def has_key(ranges: Sequence[KeyRange], key: bytes) -> bool:

@@ -14,7 +14,7 @@ from typing import Final
 from marble._core.filters import CompiledFilter
 from marble._core.lsm import Reader, Snapshot
 from marble.errors import CorruptionError
-from marble.lsm.keyrange import KeyRange
+from marble.lsm.keyrange import Bounds, KeyRange
 from marble.lsm.pushdown import Listed, MayMatch
 from marble.lsm.scan_ahead import STRETCH_BYTES, Rows, passing, read_parts
 from marble.model.batches import first_rows
@@ -53,7 +53,7 @@ def quicker_ranges(reader: Reader, listed: Listed, bounds: KeyRange) -> list[Key
     return ranges if rows * SPARED <= least else []
 
 
-def are_scattered(ranges: Sequence[KeyRange]) -> bool:
+def are_scattered(ranges: Sequence[Bounds]) -> bool:
     """Whether these are so many that their rows are joined before they are filtered, and come without dictionaries."""
     return len(ranges) > RANGES_FEW
 
@@ -74,7 +74,7 @@ class RangeScans:
     batch_rows_max: int
     batch_bytes_max: int | None
 
-    def rows_in(self, ranges: Sequence[KeyRange]) -> Rows:
+    def rows_in(self, ranges: Sequence[Bounds]) -> Rows:
         """Those of `ranges`, which lie apart and in order."""
         if are_scattered(ranges) or self.limit_each is not None:
             source = self.source if isinstance(self.source, Reader) else Reader([self.source])
@@ -96,7 +96,8 @@ class RangeScans:
         """Those that are wanted of what was `found` in another way."""
         return self._limited(self._passing(found))
 
-    def _alone(self, keys: KeyRange) -> Rows:
+    def _alone(self, bounds: Bounds) -> Rows:
+        keys = KeyRange(*bounds)
         source, is_whole = self.source, self.limit is None and self.batch_bytes_max is None and not self.reverse
         if not (is_whole and isinstance(source, Reader) and source.files):
             return self._passing(self._stored(keys))

@@ -18,7 +18,7 @@ from marble._core.filters import columns_read, compiled
 from marble._core.lsm import Reader, Snapshot
 from marble._core.rows import KeyCodec, columns_in
 from marble.errors import CorruptionError, UsageError
-from marble.lsm.keyrange import NOTHING, KeyRange, clipped
+from marble.lsm.keyrange import NOTHING, Bounds, KeyRange, clipped
 from marble.lsm.pushdown import living_blocks, named_keys, push_down
 from marble.lsm.range_scans import RangeScans, are_scattered, quicker_ranges
 from marble.lsm.scan_ahead import SCAN_BATCH_ROWS_MAX
@@ -212,7 +212,7 @@ class TableView:
         batch_bytes_max: int | None = None,
         dictionaries: Sequence[str] = (),
         entries: EntryRanges | None = None,
-        ranges: Sequence[KeyRange] = (),
+        ranges: Sequence[Bounds] = (),
         limit_each: int | None = None,
     ) -> Batches:
         """Read rows in key order, in bounded memory.

@@ -77,7 +77,7 @@ def scan_view(view: TableView, request: ScanRequest, batch_bytes_max: int | None
         batch_bytes_max=batch_bytes_max,
         dictionaries=request.dictionaries,
         entries=request.entries,
-        ranges=[*map(KeyRange._make, request.ranges)],
+        ranges=request.ranges,
         limit_each=request.limit_each,
     )
     batches.index, batches.definition = view.state_index, view.info.id

@@ -190,6 +190,14 @@ def backups_fail(cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
         server._started("a test").node.checkpoints.note_backup(round((time.time() - 3 * 86_400) * 1e6))
 
 
+def a_consumer_stalls(cluster, patch):
+    leader = cluster.servers[cluster.leader()]
+    queue = leader.database.create_table("queue", SCHEMA, None, queue_bytes_max=1 << 16)
+    leader.database.consumer(queue, "stalled")
+    queue.write(rows(0, 20_000))
+    eventually(lambda: counted(leader, "queue_overflows"), "the purge")
+
+
 FAULTS: dict[Callable[[Cluster, pytest.MonkeyPatch], None], tuple[set[str], float]] = {
     one_stops: ({"NodeDown", "NoToleranceLeft", "PartitionsUnderReplicated"}, 10),
     two_stop: ({"NoLeader", "PartitionsOffline", "NotReady"}, 1),
@@ -201,6 +209,7 @@ FAULTS: dict[Callable[[Cluster, pytest.MonkeyPatch], None], tuple[set[str], floa
     syncs_are_slow: ({"SlowSync"}, 1),
     a_disk_is_full: ({"WritesRefused"}, 1),
     backups_fail: ({"BackupOld"}, 1),
+    a_consumer_stalls: ({"QueueFillsUp", "QueueOverflowed"}, 1),
 }
 """What happens, which alerts fire then, and after how many minutes at the latest."""
 

@@ -134,6 +134,18 @@ groups:
     annotations:
       summary: "syncs of the log take {{ $value }} s at {{ $labels.instance }}, and each write waits for one"
       action: "look at its disk"
+  - alert: QueueFillsUp
+    expr: marble_queue_quota_used_ratio > 0.8
+    labels: {severity: ticket}
+    annotations:
+      summary: "unread rows fill {{ $value | humanizePercentage }} of a queue's quota at {{ $labels.instance }}"
+      action: "find the consumer that lags in the table NAME.consumers; restart it, or drop it"
+  - alert: QueueOverflowed
+    expr: increase(marble_queue_overflows_total[10m]) > 0
+    labels: {severity: page}
+    annotations:
+      summary: "a queue at {{ $labels.instance }} exceeded its quota, and purged unread rows"
+      action: "the node's log names the queue and the consumers that missed rows"
   - alert: UnknownCallers
     expr: rate(marble_transport_unauthenticated_total[2m]) > 0.1
     labels: {severity: ticket}
