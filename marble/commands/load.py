@@ -26,6 +26,7 @@ from marble.database import Database, Table
 from marble.database.values import as_column, is_text, pieces, storable, with_leaves
 from marble.database.workspace import TRANSACTION_BYTES_MAX, too_many_changes
 from marble.errors import UsageError
+from marble.model.metadata import is_nullable_key
 from marble.model.schema import check_table
 from marble.model.table_options import KEEP_OPERATORS
 
@@ -66,6 +67,10 @@ def load(
         raise UsageError(f"table {name!r} has the key {','.join(table.key)}, not {','.join(key)}: leave --key out")
     if table is not None and any(operator not in REPEATABLE for _, operator in table.info.options.merge):
         raise UsageError(f"table {name!r} adds rows up, so that a load run again would count twice: use Table.write")
+    if table is not None and in_steps and table.info.options.append_only:
+        raise UsageError(
+            f"table {name!r} has no key, so a repeated load would append its rows twice: leave --in-steps out"
+        )
     if table is not None:
         _check_types(table, hints)
     if table is not None and table.info.lineage is not None:
@@ -157,7 +162,7 @@ def _fitted(rows: Rows, wanted: pa.Schema, key: Sequence[str], file: str) -> Ite
         if batch.num_rows == 0:
             continue
         for name in key:
-            if name in names and batch[name].null_count:
+            if name in names and batch[name].null_count and not is_nullable_key(wanted.field(name)):
                 row = before + pc.index(batch[name].is_null(), True).as_py()
                 raise UsageError(
                     f"{rows.where(row, name)}: there is no value, and this column is in the key, which each row needs: fill it "

@@ -54,53 +54,53 @@ ACTIONS: Final = {
     "table.",
     "alter_jointly": 'A step of an alteration to which all partitions must agree: as "alter_table", with the "number" that the table is '
     'to get; answers {"value"}.',
-    "announce_moment": 'Let the leader keep the state of a moment for one scan, which may come up to 30 s after it. Body {"name", '
+    "announce_moment": 'Keep the state at a read timestamp for one scan, which may arrive up to 30 s later. Body {"name", '
     '"moment"}; answers {}.',
     "await_lease": 'Wait until a lease may be free. Body {"name", "free_s", "wait_s"}; answers {"free"}.',
-    "begin_backup": 'Make a copy of this node\'s files, by links; answers {"token", "files": {path: bytes}}. Fetch it soon. If tables have '
+    "begin_backup": 'Hard-link this node\'s files; answers {"token", "files": {path: bytes}}. Fetch it soon. If tables have '
     'partitions, the body is {"groups": [..], "confirmed": false if no majority is to be asked}, and the answer has "applied": '
     '{group: index}, those that are in the copy, "lacking": {group: why}, and "snapshots_us", the time of the last entry that their '
     "snapshots have.",
-    "begin_restore": 'Let a table without rows answer for none until "end_restore", while it gets those of a backup. Body {"id"}; '
-    "answers {}.",
-    "campaign": "Let this node stand for election now. No body.",
+    "begin_restore": 'Close an empty table to reads and writes until "end_restore". Body {"id"}; answers {}.',
+    "campaign": "Start an election at this node. No body.",
     "change_membership": 'Body {"changes": [{"kind": "add-voter", "add-learner" or "remove", "node", "endpoint"}], '
     '"transition": "auto", "joint" or "explicit", "force": true if partitions may be given up}, no changes to leave a joint group; '
     'answers {"index", "term"}, and "lost", the names of such partitions.',
-    "close_session": 'Body {"session"}: its answers are forgotten, and what it still sends is refused. Only for the client that opened '
+    "close_session": 'Body {"session"}: forget its results, and refuse its later requests. Only for the client that opened '
     "it, or an admin of all tables.",
     "create_table": 'Body {"name", "key": [..], "schema": base64 of Schema.serialize(), "options": {..} if any, '
     '"partitions": {"count", "by": [..], "replicas"} if any}; answers the table.',
     "drop_table": 'Body {"name"}; answers {"index"}.',
-    "end_backup": 'Body {"token"}: the copy is not needed any more.',
-    "end_restore": 'Let a table answer for all rows that it got. Body {"id"}; answers {}.',
-    "forget_leader": "Let this follower stop to wait for its leader, so that it grants votes at once. No body.",
-    "groups": 'How this node stands in each group that it shares with others: {"groups": {group: {"members", "outgoing", "leader_id", '
+    "end_backup": 'Body {"token"}: remove the links.',
+    "end_restore": 'Open a restored table to reads and writes. Body {"id"}; answers {}.',
+    "forget_leader": "Make this follower forget its leader, so that it grants votes at once. No body.",
+    "groups": 'The state of this node in each replicated group: {"groups": {group: {"members", "outgoing", "leader_id", '
     '"lacks_files", "last_term", "last_index", "entry_time_us"}}}. No body.',
-    "health": 'How each component of this node is: {"live", "ready", "healthy", "components": {name: {"healthy", "detail"}}}. No body.',
-    "hold_tables": 'Let this node keep tables as they are now, or at a "moment", for later reads. Body {"ids": [..]}; '
+    "health": 'The health of each component of this node: {"live", "ready", "healthy", "components": '
+    '{name: {"healthy", "detail"}}}. No body.',
+    "hold_tables": 'Keep a snapshot of tables, now or at the timestamp "moment", for later reads. Body {"ids": [..]}; '
     'answers {"index", "token"}. '
     f"A hold ends {UNREAD_MAX_S:g} s after the last such read began, or when {HOLDS_MAX} others of its group were used since.",
     "index_table": 'Add an index to a table, or drop one. Body {"name", "id", "columns": [..], "dropped"}; answers {"changed"}.',
     "lease": 'Take, renew or release a lease. Body: the payload of a LEASE; answers {"index", "term", "value"}.',
     "members": 'The members of the cluster. Body empty or {"consistency": "linearizable" or "local"}.',
     "metrics": "This node's metrics in Prometheus' text format, and no JSON. No body.",
-    "note_backup": 'A backup of the cluster is whole: for the metrics of this node. Body {"made_us"}, since 1970; answers {}.',
-    "open_session": 'Begin a session, for the stamps of what is to take effect once. No body; answers {"session"}.',
-    "picture": 'What the page of this node shows: node, peers, health, and the moments of the last minutes. Body empty or {"after"}: '
+    "note_backup": 'Record a complete backup in the metrics of this node. Body {"made_us"}, since 1970; answers {}.',
+    "open_session": 'Open a session, which deduplicates retried changes. No body; answers {"session"}.',
+    "picture": 'The data of the status page: node, peers, health, and the samples of the last minutes. Body empty or {"after"}: '
     "those later than so many seconds after its start.",
     "ping": "Answers {}.",
-    "prefer_partitions": 'Let a node lead these partitions of a table, and no others for which it asked before. Body {"name", "node", '
+    "prefer_partitions": 'Set the partitions of a table that a node prefers to lead, in place of earlier ones. Body {"name", "node", '
     '"partitions": [..]}; answers {"index"}.',
     "propose": 'Body: any bytes, replicated as one operation; answers {"index", "term"}.',
     "read_backup": 'Body {"token", "path", "offset", "bytes"}; answers these bytes of the copy, at most 4 MiB, and no JSON.',
-    "release_tables": 'Body {"token"}: what "hold_tables" keeps is not needed any more.',
-    "restore_rows": "Rows for a table between these two, stored as they are, any number of times. Body: its id in 8 bytes, "
+    "release_tables": 'Body {"token"}: release the snapshot of "hold_tables".',
+    "restore_rows": "Store rows unchanged in a table that is being restored. Safe to retry. Body: its id in 8 bytes, "
     "little-endian, and the payload of a WRITE (docs/reference/file-formats.md); answers {}.",
-    "snapshot": 'Write snapshots of all that this node has now, partitions too, and forget the log behind them; answers {"index"}.',
-    "status": 'This node\'s picture of itself and its cluster. Body empty, or {"brief": true}: without metrics, sizes and partitions.',
+    "snapshot": 'Write a snapshot of each group on this node, and purge the log that they cover; answers {"index"}.',
+    "status": 'The status of this node and its cluster. Body empty, or {"brief": true}: without metrics, sizes and partitions.',
     "tables": 'All tables, or one. Body empty or {"consistency": "linearizable" or "local", "name", "history": true for all '
-    "definitions that it has had}.",
+    "its schema versions}.",
     "transact_if": 'Body: the payload of a CONDITIONAL (docs/reference/file-formats.md); answers {"index", "term", "value"}.',
     "transaction": 'Body: the payload of a TRANSACTION (docs/reference/file-formats.md); answers {"index", "term", "value"}.',
     "timeline": 'Which history this node belongs to, confirmed by a majority. No body; answers {"directories": {node: incarnation}, '

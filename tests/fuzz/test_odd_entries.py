@@ -37,12 +37,14 @@ OPTIONS = [
     TableOptions(keep_before=True),
     TableOptions(ttl_column="n", ttl_us=1_000_000, ttl_stamped=True, merge=(("s", "min"),)),
     TableOptions(ttl_column="n", ttl_us=1_000_000),
+    TableOptions(ttl_column="n", ttl_us=1, ttl_watermark=True, keep_before=True),
+    TableOptions(nullable_key=("k",)),
 ]
-OPERATIONS = [*payload.OPERATION_KINDS, EntryKind.WRITE, EntryKind.ADD]
+OPERATIONS = [*payload.OPERATION_KINDS, EntryKind.WRITE, *payload.COLUMN_KINDS, EntryKind.WATERMARK]
 
 
 class OddClient:
-    """Mostly he is right, so that what is odd meets rows, leases and parts that are held."""
+    """Most of its entries are valid, so that the odd ones meet rows, leases and prepared transactions."""
 
     def __init__(self, machine: TableMachine, random: Random) -> None:
         self.machine, self.random = machine, random
@@ -83,10 +85,11 @@ class OddClient:
         table, names = self.table(), []
         if self.errs():
             names = self.random.choices(NAMES, k=self.random.randrange(3))
-        elif kind in (ConditionKind.EQUALS, *BOUNDS, EntryKind.ADD):
+        elif kind in (ConditionKind.EQUALS, *BOUNDS, *payload.COLUMN_KINDS):
             names = [self.random.choice(table.schema.names[1:] or NAMES)]
         keyed = [*table.key_schema, *(table.schema.field(name) for name in names if name in table.schema.names)]
-        fields = {EntryKind.WRITE: table.schema, EntryKind.DELETE_RANGE: payload.RANGE_SCHEMA}.get(kind, keyed)
+        fixed = {EntryKind.DELETE_RANGE: payload.RANGE_SCHEMA, EntryKind.WATERMARK: payload.WATERMARK_SCHEMA}
+        fields = table.schema if kind is EntryKind.WRITE else fixed.get(kind, keyed)
         since = self.value(pa.uint64())
         return {"kind": kind, "table": table.id, "payload": bytes(self.rows(fields)), "columns": names, "since": since}
 
@@ -125,6 +128,7 @@ class OddClient:
                 (EntryKind.INDEX_TABLE, self.rows(payload.INDEX_SCHEMA)),
                 (EntryKind.SET_SPAN, payload.encode_span(self.random.choice([KeySpan(0, closed=True), KeySpan(1)]))),
                 (EntryKind.FILL_SPAN, self.rows(table.schema)),
+                (EntryKind.EXPIRE, self.rows(table.key_schema)),
             ]
         )
         return kind, table.id, body

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 from server.cluster import eventually
 
@@ -84,8 +85,20 @@ def test_a_file_loads_into_a_table_without_a_key(make_cluster, tmp_path):
     db = cluster.servers[1].database
     db.create_table("queue", SCHEMA, None)
     (file := tmp_path / "events.csv").write_text("word,time\nb,2\na,1\nb,2\n")
+    assert main(["load", cluster.url, "queue", str(file), "--in-steps"]) == 2
     assert main(["load", cluster.url, "queue", str(file)]) == 0
     assert [row["word"] for row in consumed(db, "queue")] == ["b", "a", "b"]
+
+
+@pytest.mark.parametrize("suffix", ["csv", "json", "parquet"])
+def test_null_keys_are_exported_and_loaded(tmp_path, suffix):
+    directory, file = str(tmp_path / "db"), str(tmp_path / f"events.{suffix}")
+    with marble.open(directory) as db:
+        db.create_table("from", SCHEMA, ["word"], nullable_key=True).write(EVENTS)
+        db.create_table("to", SCHEMA, ["word"], nullable_key=True)
+    assert (main(["export", directory, "from", file]), main(["load", directory, "to", file])) == (0, 0)
+    with marble.open(directory) as db:
+        assert db.table("to").scan().to_table().to_pylist() == EVENTS
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -93,6 +106,7 @@ def test_null_keys_sort_last_in_files_and_in_memory(make_cluster, seed):
     server, chance = make_cluster(1).servers[1], random.Random(seed)
     schema = pa.schema({"word": pa.string(), "number": pa.int16(), "value": pa.int64()})
     table, model = server.database.create_table("t", schema, ["word", "number"], nullable_key=True), {}
+    server.database.create_index("t", ["value", "number"])
     for step in range(4):
         words, numbers = [None, "", "\0", "\1", "\2", "a" * 99], [None, None, *range(-500, 500)]
         keys = [(chance.choice(words), chance.choice(numbers)) for _ in range(3_000)]
@@ -109,3 +123,5 @@ def test_null_keys_sort_last_in_files_and_in_memory(make_cluster, seed):
     ]
     assert table.get_many([*model])["value"].to_pylist() == [*model.values()]
     assert len(table.scan_many([None])) == sum(word is None for word, _ in living)
+    table.write(rare := [{"word": "a", "number": 1, "value": 9}, {"word": None, "number": None, "value": 9}])
+    assert table.scan(filter=pc.field("value") == 9).to_table().to_pylist() == rare

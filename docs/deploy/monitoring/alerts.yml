@@ -1,8 +1,8 @@
-# Alerts for Prometheus about the nodes of marble clusters, one job each. "page": somebody must act now. "ticket": within days.
+# Prometheus alerts for marble, with one job for each cluster. Severity "page": act now. "ticket": within days.
 groups:
 - name: marble
   rules:
-  # What clients feel.
+  # Availability.
   - alert: NoLeader
     expr: marble_leader_id == 0
     for: 10s
@@ -28,9 +28,9 @@ groups:
     expr: rate(marble_proposals_refused_total[2m]) > 0
     labels: {severity: page}
     annotations:
-      summary: "{{ $labels.instance }} refuses writes because too many wait"
+      summary: "{{ $labels.instance }} refuses writes because too many are pending"
       action: "look at its disk, and at what else runs there"
-  # What is left to lose.
+  # Redundancy.
   - alert: NodeDown
     expr: up{job="marble"} == 0
     for: 15s
@@ -64,33 +64,33 @@ groups:
     expr: increase(marble_files_found_damaged_total[1h]) > 0
     labels: {severity: ticket}
     annotations:
-      summary: "{{ $labels.instance }} found damaged files of tables"
-      action: "it repairs them from the others; test its disk"
+      summary: "{{ $labels.instance }} found corrupt table files"
+      action: "it repairs them from its peers; test its disk"
   - alert: BackupOld
     expr: time() - max by (job) (marble_backup_last_success_timestamp_seconds) > 2 * 86400
     labels: {severity: ticket}
     annotations:
       summary: "the last backup of {{ $labels.job }} was made {{ $value | humanizeDuration }} ago"
       action: "make one with marble backup, and see why the regular ones fail"
-  # What will hurt soon.
+  # Capacity and expiry.
   - alert: DiskFillsIn4h
     expr: predict_linear(marble_disk_free_bytes[30m], 4 * 3600) < 0
     for: 5m
     labels: {severity: page}
     annotations:
       summary: "the disk of {{ $labels.instance }} is full in less than 4 hours"
-      action: "make room, or enlarge the volume"
+      action: "free some space, or enlarge the volume"
   - alert: CertificateEnded
     expr: marble_certificate_end_seconds < time()
     labels: {severity: page}
     annotations:
-      summary: "{{ $labels.certificate }} certificate of {{ $labels.instance }} has ended: no new client gets in"
+      summary: "{{ $labels.certificate }} certificate of {{ $labels.instance }} has expired: new clients cannot connect"
       action: "put a new one into the file that [node.tls] names; it is read without a restart"
   - alert: CertificateEndsSoon
     expr: marble_certificate_end_seconds - time() < 14 * 86400
     labels: {severity: ticket}
     annotations:
-      summary: "{{ $labels.certificate }} certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+      summary: "{{ $labels.certificate }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
       action: "put a new one into the file that [node.tls] names; it is read without a restart"
   - alert: CredentialsNotRead
     expr: increase(marble_security_reload_failures_total[10m]) > 0
@@ -105,7 +105,7 @@ groups:
     annotations:
       summary: "the clock of {{ $labels.instance }} is {{ $value }} s behind"
       action: "run an NTP client there"
-  # What is slow, or odd.
+  # Performance and anomalies.
   - alert: NodesApart
     expr: count by (job) (marble_peer_connected == 0) unless on (job) (up{job="marble"} == 0)
     for: 1m
@@ -114,12 +114,12 @@ groups:
       summary: "all nodes of {{ $labels.job }} answer, and some do not reach each other"
       action: "marble doctor HOST:PORT says whether one refuses the other; else look at the network between them"
   - alert: NotHealthy
-    # What has alerts of its own is left out, or each node that is down would call once for every other node.
+    # Components with their own alerts are left out, or a node that is down would fire once for every other node.
     expr: marble_healthy{component!~"transport.*|partitions|certificates"} == 0
     for: 1m
     labels: {severity: ticket}
     annotations:
-      summary: "{{ $labels.component }} of {{ $labels.instance }} is not well"
+      summary: "{{ $labels.component }} of {{ $labels.instance }} is unhealthy"
       action: "/healthz of the node says what is wrong"
   - alert: LeaderFlaps
     expr: increase(marble_leader_changes_total[10m]) > 3
@@ -150,7 +150,7 @@ groups:
     expr: rate(marble_transport_unauthenticated_total[2m]) > 0.1
     labels: {severity: ticket}
     annotations:
-      summary: "somebody calls {{ $labels.instance }} again and again without the right credentials"
+      summary: "{{ $labels.instance }} keeps receiving calls with invalid credentials"
       action: "its log says what was wrong: often a client with an old token"
   - alert: MixedVersions
     expr: count by (job) (count by (job, version, build) (marble_build_info)) > 1
