@@ -485,8 +485,13 @@ class Reader:
         limit_each: int | None = None,
         may_match: Callable[[pa.RecordBatch], pa.BooleanArray] | None = None,
         batch_bytes_max: int | None = None,
+        expired: tuple[str, int] | None = None,
     ) -> RangesScan:
-        """As `scan`, of `ranges` that are disjoint and ascend, with at most `limit_each` rows of each."""
+        """As `scan`, of `ranges` that are disjoint and ascend, with at most `limit_each` rows of each.
+
+        `expired`: the TTL column, which is one of `columns`, and its highest value that has expired. Such rows come too, but do not
+        count towards `limit_each`, and further rows may follow them.
+        """
     @property
     def memtables(self) -> tuple[Snapshot, ...]:
         """As given."""

@@ -71,6 +71,7 @@ class RangeScans:
     reverse: bool
     limit: int | None
     limit_each: int | None
+    expired: tuple[str, int] | None
     batch_rows_max: int
     batch_bytes_max: int | None
 
@@ -83,7 +84,8 @@ class RangeScans:
                 self.batch_rows_max,
                 self.columns,
                 reverse=self.reverse,
-                limit_each=self.limit_each if self.passes is None else None,
+                limit_each=self.limit_each,
+                expired=self.expired,
                 may_match=self.may_match,
                 batch_bytes_max=self.batch_bytes_max or STRETCH_BYTES,
             )

@@ -257,7 +257,7 @@ class TableView:
         bounds = KeyRange() if keys is None else keys
         if self.info.span is not None:
             bounds = here(self.info.name, self.info.span, bounds)
-        may_match = keys_found = None
+        may_match = keys_found = expired = None
         asked = filter is not None or entries is not None
         if asked and self.keys_for is not None and not (bounds.lower and bounds.upper):
             keys_found = self.keys_for(self.info, filter, entries, limit)
@@ -272,6 +272,7 @@ class TableView:
                 filter = None  # noqa: A001
         if self.expired_until is not None:
             living = living_filter(self.info, self.expired_until)
+            expired = self.info.options.ttl_column or "", self.expired_until
             filter = living if filter is None else filter & living  # noqa: A001
             if isinstance(self.snapshot, Reader) and self._has_expired(self.snapshot):
                 may_match = living_blocks(self.info, self.expired_until, may_match)
@@ -292,7 +293,8 @@ class TableView:
             passes,
             reverse,
             limit,
-            limit_each,
+            None if asked else limit_each,
+            expired,
             batch_rows_max,
             batch_bytes_max,
         )

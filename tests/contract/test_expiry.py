@@ -48,6 +48,18 @@ def test_old_events_live_until_the_watermark_passes_them(db: marble.Database, cr
     assert (ids(table), table.get(5), table.count_rows()) == ([6, 20, 99], None, 3)
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+def test_expired_rows_do_not_count_towards_the_limit_of_a_prefix(db, create, reverse):
+    table = create(SCHEMA, ["n", "id"], **BY_WATERMARK)
+    advance(db, table, 10)
+    written = [{"id": id_, "at": at(int(id_ % n == n // 2)), "n": n} for n in (1, 2, 7, 50, 400) for id_ in range(300)]
+    table.write(written)
+    for limit in (1, 3, 1000):
+        found = table.scan_many([1, 2, 7, 50, 400], ["n", "id"], reverse=reverse, limit=limit)
+        living = [[row["id"] for row in written if row["n"] == n and row["at"] > at(0)] for n in (1, 2, 7, 50, 400)]
+        assert found["id"].to_pylist() == [id_ for each in living for id_ in (each[::-1] if reverse else each)[:limit]]
+
+
 def test_a_failed_transaction_does_not_advance_it(db: marble.Database, create: Create) -> None:
     table = create(SCHEMA, ["id"], **BY_WATERMARK)
     table.write(events(0))

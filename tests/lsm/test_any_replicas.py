@@ -25,6 +25,7 @@ from lsm.test_any_life import bounds
 from marble._core.raft import Proposal, build_entries, payload_at
 from marble.lsm import payload
 from marble.lsm.compaction import CompactionPolicy
+from marble.lsm.expiry import expired_keys
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
 from marble.model.machine import Result
@@ -142,6 +143,18 @@ class Replica:
             proposal, time_us = log.entries[index - 1]
             assert machine.apply(build_entries(1, index, 1, [proposal], time_us)) == [log.results[index - 1]]
 
+    def sweep(self):
+        """Log the deletes of the expired rows that it stores, as a leader does."""
+        machine = self.harness.machine
+        for table in TABLES if machine.applied_index >= len(CREATES) else ():
+            view = machine.read_to_sweep(table)
+            found = expired_keys(view, 1 << 20)
+            try:
+                while True:
+                    self._log.add(Proposal(EntryKind.EXPIRE, table, payload.encode_rows(next(found))))
+            except StopIteration as end:
+                machine.note_swept(view.info, end.value)
+
     def restart(self) -> None:
         self._open(self.harness.files)
 
@@ -208,6 +221,8 @@ class World:
         replica, draw = self.replicas[number], chance.random()
         if draw < 0.35:
             self.log.draw()
+        elif draw < 0.39:
+            replica.sweep()
         elif draw < 0.6:
             replica.apply(chance.randrange(1, 12))
         elif draw < 0.72:
@@ -233,7 +248,9 @@ class World:
         """Time goes on by an entry of no consequence, and all replicas do what there is to do."""
         self.log.add(Proposal(EntryKind.NOOP, 0, None), later_us)
         for replica in self.replicas:
-            replica.apply(len(self.log.entries))
+            for _ in range(2):
+                replica.apply(len(self.log.entries))
+                replica.sweep()
             replica.harness.snapshot()
             assert replica.harness.compact(500) < 500, "it comes to an end"
             replica.harness.snapshot()

@@ -20,7 +20,7 @@ cdef extern from "lsm/scan_parts.hpp" namespace "marble" nogil:
 
 cdef extern from "lsm/ranges_cursor.hpp" namespace "marble" nogil:
     cdef cppclass CRangesCursor "marble::RangesCursor":
-        CRangesCursor(shared_ptr[CLsmReader] reader, CScanOptions options) except +
+        CRangesCursor(shared_ptr[CLsmReader] reader, CScanOptions options, int times, int64_t expired_until) except +
         void Add(string lower, cbool has_upper, string upper) except +
         CStatus Next(shared_ptr[CRecordBatch]* out) noexcept
 
@@ -241,18 +241,22 @@ cdef class Reader:
 
     def scan_ranges(
         self, list ranges not None, batch_rows_max=65536, columns=None, *, reverse=False, limit_each=None, may_match=None,
-        batch_bytes_max=None
+        batch_bytes_max=None, expired=None
     ):
         cdef CScanOptions options
         cdef RangesScan scan = RangesScan.__new__(RangesScan, _MAKER)
         cdef shared_ptr[CLsmReader] reader = self.reader
         cdef bytes lower, upper
+        cdef int times = -1
+        cdef int64_t expired_until = 0
         self.row_options(&options, batch_rows_max, columns, None, None, reverse, limit_each, ())
         if batch_bytes_max is not None:
             options.batch_bytes_max = batch_bytes_max
         if may_match is not None and ranges:
             self.look_at_zones(may_match, ranges[0][0], ranges[len(ranges) - 1][1], &reader)
-        scan.cursor = make_shared[CRangesCursor](reader, options)
+        if expired is not None:
+            times, expired_until = list(columns).index(expired[0]), expired[1]
+        scan.cursor = make_shared[CRangesCursor](reader, options, times, expired_until)
         for lower, upper in reversed(ranges) if reverse else ranges:
             scan.cursor.get().Add(lower or b"", upper is not None, upper or b"")
         return scan
