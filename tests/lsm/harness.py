@@ -6,14 +6,17 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
+from marble._core.raft import Proposal
 from marble.logstore.snapshots import SnapshotStore
+from marble.lsm import payload
 from marble.lsm.compaction import CompactionPolicy
+from marble.lsm.expiry import expired_keys
 from marble.lsm.files import BLOCK_ROWS_MAX, TableFiles
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import Store, StorePolicy
 from marble.runtime.env import SystemRandom
 from marble.testing.disk import SimulatedFiles
-from marble.types import Members, SnapshotMeta
+from marble.types import EntryKind, Members, SnapshotMeta
 
 GROUP = 7
 
@@ -86,6 +89,17 @@ class Harness:
                 return count
             task.run()
         return most
+
+    def sweep(self, table=1):
+        """The entries that delete the expired rows. Once these are applied, a second sweep lets compactions drop the rows."""
+        view, entries = self.machine.read_to_sweep(table), []
+        found = expired_keys(view, 1 << 20)
+        try:
+            while True:
+                entries.append(Proposal(EntryKind.EXPIRE, table, payload.encode_rows(next(found))))
+        except StopIteration as end:
+            self.machine.note_swept(view.info, end.value)
+        return entries
 
     def reopened(self) -> Harness:
         """What another process finds."""

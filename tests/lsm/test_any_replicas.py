@@ -25,7 +25,6 @@ from lsm.test_any_life import bounds
 from marble._core.raft import Proposal, build_entries, payload_at
 from marble.lsm import payload
 from marble.lsm.compaction import CompactionPolicy
-from marble.lsm.expiry import expired_keys
 from marble.lsm.machine import TableMachine
 from marble.lsm.store import StorePolicy
 from marble.model.machine import Result
@@ -145,15 +144,9 @@ class Replica:
 
     def sweep(self):
         """Log the deletes of the expired rows that it stores, as a leader does."""
-        machine = self.harness.machine
-        for table in TABLES if machine.applied_index >= len(CREATES) else ():
-            view = machine.read_to_sweep(table)
-            found = expired_keys(view, 1 << 20)
-            try:
-                while True:
-                    self._log.add(Proposal(EntryKind.EXPIRE, table, payload.encode_rows(next(found))))
-            except StopIteration as end:
-                machine.note_swept(view.info, end.value)
+        for table in TABLES if self.harness.machine.applied_index >= len(CREATES) else ():
+            for entry in self.harness.sweep(table):
+                self._log.add(entry)
 
     def restart(self) -> None:
         self._open(self.harness.files)

@@ -158,7 +158,8 @@ def test_a_file_goes_when_all_in_it_is_over() -> None:
             task.run()
     assert ids_of(harness.machine)[-10:] == list(range(40, 50))
     at(harness.machine, 10_000_000, NOOP)
-    harness.snapshot()
+    at(harness.machine, 10_000_000, *harness.sweep())
+    assert not harness.sweep()
     task = harness.machine.plan_compaction()
     assert task is not None
     assert task.plan.level is None
@@ -176,13 +177,14 @@ def test_an_older_version_does_not_come_back_when_the_newer_is_over() -> None:
     harness.snapshot()
     at(harness.machine, 3_000_000, NOOP)
     assert ids_of(harness.machine) == [2]
+    at(harness.machine, 3_000_000, *harness.sweep())
+    assert not harness.sweep()
     assert harness.compact() > 0
     assert ids_of(harness.machine) == [2]
     at(harness.machine, 3_000_000, NOOP)
     harness.snapshot()
     assert ids_of(harness.reopened().machine) == [2]
-    (last,) = list(harness.machine._trees[1].below.levels)
-    assert last.rows == 1
+    assert sum(file.rows - file.tombstones for file in harness.machine._trees[1].below.levels) == 1
 
 
 timed_steps = st.one_of(
