@@ -66,7 +66,7 @@ class TableChanges:
         self.shows_expired = bool(options.ttl_us and (options.merge or self.before))
         """Whether an expired row needs a delete before a write of its key."""
         differs = self._counts or options.ttl_stamped or options.append_only or self.shows_expired
-        differs = differs or (self.before and options.merge)
+        differs = differs or (self.before and bool(options.merge))
         self.plain = None if differs else checked_table(info)
         """For kernels, if its rows are given as they stand in the log."""
 

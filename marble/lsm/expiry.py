@@ -9,8 +9,8 @@ Invariant: a stored row leaves a table only through a log entry.
 from __future__ import annotations
 
 from collections.abc import Generator
-from dataclasses import replace
-from typing import Final, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Final
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -24,7 +24,8 @@ LOOK_AHEAD_NS: Final = 60 * 10**9
 """A scan also reads the rows that expire so soon, to know when the next one is due."""
 
 
-class Swept(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Swept:
     """The state after log index ``index`` stores no row with up to ``until`` in the TTL column."""
 
     until: int

@@ -262,8 +262,7 @@ class TableMachine:
         return TableView(view.index, view.info, view.snapshot, until, view.blame, view.keys_for, view.joint_index)
 
     def _expired_until(self, state: PublishedState, info: TableInfo, time_us: int) -> int | None:
-        data = state.staging.before.get(info.origin, state.tables[info.id])
-        return expired_in(info, data, max(state.time_us, time_us))
+        return expired_in(info, _visible(state, info), max(state.time_us, time_us))
 
     def read_to_sweep(self, table: int) -> TableView | None:
         """As `read`; None while the table stores rows that readers do not see, of a staged transaction, a split or a restore."""
@@ -315,7 +314,7 @@ class TableMachine:
             info = check_whole(self._info(state, table))
             if info.id in state.views:
                 return state.views[info.id]
-            data = state.staging.before.get(info.origin, state.tables[info.id])
+            data = _visible(state, info)
             reader = data.reader if isinstance(data, TableData) else data
             until = expired_in(info, data, state.time_us)
             found = data.keys_for if isinstance(data, TableData) and info.indexes else None
@@ -750,3 +749,8 @@ def caches_of(machines: Iterable[object]) -> set[BlockCache]:
     """Those through which these machines read files. A node's groups mostly share one."""
     stores = (machine.store for machine in machines if isinstance(machine, TableMachine))
     return {store.files.cache for store in stores if store is not None}
+
+
+def _visible(state: PublishedState, info: TableInfo) -> Snapshot | TableData:
+    """What readers see of a table, which is without the stages of a pending transaction."""
+    return state.staging.before.get(info.origin, state.tables[info.id])

@@ -188,7 +188,8 @@ def _look_at(fields: Iterable[pa.Field]) -> None:
 def _encode_options(options: TableOptions) -> _Options:
     plain = {name: getattr(options, name) for name in _Options.__struct_fields__}
     metadata = encode_metadata(options.metadata).decode() if options.metadata else None
-    return _Options(**plain | {"metadata": metadata, "merge": dict(options.merge) or None})
+    plain |= {"metadata": metadata, "merge": dict(options.merge) or None}
+    return _Options(**plain)
 
 
 def _decode_options(given: _Options, schema: pa.Schema) -> TableOptions:
@@ -198,7 +199,7 @@ def _decode_options(given: _Options, schema: pa.Schema) -> TableOptions:
         raise UsageError(f"merge operators: the table has no column {min(unknown)[:80]!r}")
     metadata = metadata_of(schema) if given.metadata is None else decode_metadata(given.metadata)
     ordered = tuple((column, merge[column]) for column in schema.names if column in merge)
-    return TableOptions(**msgspec.structs.asdict(given) | {"metadata": metadata, "merge": ordered})
+    return replace(TableOptions(**msgspec.structs.asdict(given)), metadata=metadata, merge=ordered)
 
 
 class Creation(NamedTuple):
