@@ -202,14 +202,7 @@ class Database:
         known = TableInfo(0, name, stored, key) if existing is None else existing
         indexes = _indexes_of(with_history(self._router, known), stored, index) if index else []
         table = self._made_or_found(name, stored, key, options, division, replicated, existing)
-        for columns in indexes:
-            try:
-                self._index(table.info, columns, dropped=False)
-            except (UnavailableError, UsageError) as error:
-                raise (UsageError if isinstance(error, UsageError) else OutcomeUnknownError)(
-                    f"table {name!r} is there, and lacks the index of {list(columns)} ({error}): ask again with exist_ok=True"
-                ) from error
-        table = self.table(name) if indexes else table
+        table = self._indexed(table, indexes) if indexes else table
         if not table.info.schema.equals(stored):
             present = with_history(self._router, table.info)
             declared = next((each for each in present.definitions if each.schema.equals(stored)), present)
@@ -218,6 +211,16 @@ class Database:
         if options.queue_bytes_max:
             self._consumers_of(table)
         return table
+
+    def _indexed(self, table: Table, indexes: Sequence[tuple[str, ...]]) -> Table:
+        for columns in indexes:
+            try:
+                self._index(table.info, columns, dropped=False)
+            except (UnavailableError, UsageError) as error:
+                raise (UsageError if isinstance(error, UsageError) else OutcomeUnknownError)(
+                    f"table {table.name!r} is there, and lacks the index of {list(columns)} ({error}): ask again with exist_ok=True"
+                ) from error
+        return self.table(table.name)
 
     def _made_or_found(
         self,

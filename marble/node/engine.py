@@ -196,13 +196,8 @@ class Engine:
         self._applier: Worker[MachineJob] = Worker(f"marble-apply-{name}", post, self._applied, clock, seconds)
         self._filer: Worker[FileJob] = Worker(f"marble-snapshot-{name}", post, groups.finish_snapshot, clock, seconds)
         self._compacter: Worker[CompactJob] = Worker(f"marble-compact-{name}", post, self._compacted, clock, seconds)
-        self._threads = [
-            threading.Thread(target=self._run, name=f"marble-engine-{name}", daemon=True),
-            self._syncer.thread,
-            self._applier.thread,
-            self._filer.thread,
-            self._compacter.thread,
-        ]
+        self._threads = [threading.Thread(target=self._run, name=f"marble-engine-{name}", daemon=True)]
+        self._threads += [self._syncer.thread, self._applier.thread, self._filer.thread, self._compacter.thread]
 
     # -- any thread --------------------------------------------------------------------------------------------------
 

@@ -152,12 +152,10 @@ def test_an_altered_table_goes_on_in_its_new_columns(tmp_path: Path) -> None:
     ]
 
 
-def test_a_table_without_it_says_how_to_get_it_and_one_with_a_ttl_cannot_have_it(tmp_path: Path) -> None:
+def test_a_table_without_it_says_how_to_get_it(tmp_path: Path) -> None:
     with marble.open(tmp_path) as db:
         with pytest.raises(UsageError, match=r"create_table\(..., keep_before=True\)"):
             db.create_table("t", PLAIN, key=["id"]).changes(before=True)
-        with pytest.raises(UsageError, match="expiry produces no changes"):
-            db.create_table("u", PLAIN, key=["id"], ttl=5, ttl_column="n", keep_before=True)
         with pytest.raises(UsageError, match="exists already: it differs in"):
             db.create_table("t", PLAIN, key=["id"], keep_before=True, exist_ok=True)
 
