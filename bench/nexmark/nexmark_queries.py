@@ -73,8 +73,8 @@ def buckets(times: pa.Array, width: int) -> np.ndarray:
 )
 def q3(t: Any, e: Events) -> None:
     """Auctions of one category by sellers from three states."""
-    local, auctions = e.persons.filter(pc.field("state") < 3), e.auctions.filter(pc.field("category") == 0)
-    t.write("persons", local)
+    auctions = e.auctions.filter(pc.equal(e.auctions["category"], 0))
+    t.write("persons", e.persons.filter(pc.less(e.persons["state"], 3)))
     states = t.get_many("persons", auctions["seller"])["state"]
     t.write("results", rows(auction=auctions["auction"], seller=auctions["seller"], state=states).drop_null())
     t.advance_watermark("persons", e.watermark)
@@ -147,9 +147,9 @@ def q11(t: Any, e: Events) -> None:
     sessions = rows(
         bidder=bidder[starts], first=first[starts], last=np.maximum.reduceat(last, starts), n=np.add.reduceat(n, starts)
     )
-    is_closed = pc.field("last") < e.watermark - GAP
+    is_closed = pc.less(sessions["last"], e.watermark - GAP)
     t.delete("sessions", stored.select(["bidder", "first"]))
-    t.write("sessions", sessions.filter(~is_closed))
+    t.write("sessions", sessions.filter(pc.invert(is_closed)))
     t.write("results", sessions.filter(is_closed))
 
 
@@ -213,7 +213,7 @@ def q19(t: Any, e: Events) -> None:
 )
 def q20(t: Any, e: Events) -> None:
     """The bids of one category, with their auctions."""
-    auctions = e.auctions.filter(pc.field("category") == 0)
+    auctions = e.auctions.filter(pc.equal(e.auctions["category"], 0))
     t.write("auctions", auctions.select(["auction", "seller", "time"]))
     sellers = t.get_many("auctions", e.bids["auction"])["seller"]
     t.write("results", e.bids.select(["bid", "auction", "price"]).append_column("seller", sellers).drop_null())

@@ -6,7 +6,6 @@ The changes are executed by the applier, on a table in memory that has only thei
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
@@ -14,11 +13,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from marble._core.lsm import Memtable
+from marble._core.lsm import Memtable, Reader
 from marble._core.rows import KeyCodec, batch_of_columns
 from marble.database.read_set import KeysRead
 from marble.lsm import payload
-from marble.lsm.keyrange import KeyRange, disjoint, has_key
+from marble.lsm.keyrange import KeyRange, disjoint
 from marble.lsm.tree import Tree
 from marble.lsm.view import TableView
 from marble.lsm.working_state import WorkingState
@@ -35,6 +34,8 @@ type InPartition = Callable[[pa.RecordBatch, int], pa.BooleanArray]
 """Says which of some keys belong to a partition."""
 
 _COMMIT = JointStep(StepKind.MAKE)
+
+_PLACE = pa.schema({"_marble_read": pa.int64(), "_marble_row": pa.int64()})
 
 _PENDING_INDEX = 1 << 62
 """From here on it numbers appended rows, which are to come after all stored ones."""
@@ -74,8 +75,10 @@ class Overlay:
         """Those that have been written or deleted one by one."""
         self._deleted: dict[int | None, list[KeyRange]] = {}
         """The range deletes, by the partition that they are limited to."""
-        self._bases: dict[bytes, tuple[KeysRead, int]] = {}
-        """By key, the reads of rows that were merged into or added to. They are validated only if the result is read."""
+        self._bases: list[KeysRead] = []
+        """The reads of rows that were merged into or added to. They are validated only if the result is read."""
+        self._base_places = Memtable(pa.schema([*table.key_schema, *_PLACE]), table.key)
+        """Where each of their keys is."""
 
     @property
     def view(self) -> TableView:
@@ -105,24 +108,33 @@ class Overlay:
 
     def bases_of(self, keys: pa.RecordBatch) -> list[KeysRead]:
         """The reads on which its rows with these keys depend."""
-        return self._bases_of(self._codec.encode(keys).to_pylist()) if self._bases else []
+        if not self._bases:
+            return []
+        places, found = self._base_places.snapshot().get_many(keys)
+        return self._bases_at([filter_rows(places.select(_PLACE.names), found)])
 
     def bases_in(self, ranges: Sequence[KeyRange]) -> list[KeysRead]:
         """The same for all keys in `ranges`, which are disjoint and ascend."""
-        ranges = [each for each in ranges if not each.is_empty]
-        return self._bases_of(key for key in [*self._bases] if has_key(ranges, key))
+        if not self._bases:
+            return []
+        places = Reader([self._base_places.snapshot()])
+        return self._bases_at(places.scan_ranges([each for each in ranges if not each.is_empty], columns=_PLACE.names))
 
-    def _bases_of(self, keys: Iterable[bytes]) -> list[KeysRead]:
-        reads, rows = {}, defaultdict(list)
-        for read, row in filter(None, map(self._bases.get, keys)):
-            reads[id(read)] = read
-            rows[id(read)].append(row)
-        return [
-            read._replace(keys=take_rows(read.keys, rows[at]), found=read.found and read.found.take(rows[at]))
-            for at, read in reads.items()
-        ]
+    def _bases_at(self, places: Iterable[pa.RecordBatch]) -> list[KeysRead]:
+        found = []
+        for batch in places:
+            numbers, rows = (column.to_numpy() for column in batch.columns)
+            order = np.argsort(numbers, kind="stable")
+            used, starts = np.unique(numbers[order], return_index=True)
+            for number, at in zip(used, np.split(rows[order], starts)[1:], strict=True):
+                read = self._bases[number]
+                found.append(read._replace(keys=take_rows(read.keys, at), found=read.found and read.found.take(at)))
+        return found
 
     def _load(self, keys: pa.RecordBatch, stored: LookUp) -> None:
+        distinct = Memtable(self.table.key_schema, self.table.key)  # Aggregates have many rows for each key.
+        distinct.upsert(keys, 1)
+        keys = pa.concat_batches([*distinct.snapshot().scan()] or [keys])
         keys = filter_rows(keys, pc.invert(self.covers(keys)))
         if not keys.num_rows:
             return
@@ -132,7 +144,10 @@ class Overlay:
             self._tree.write(pa.RecordBatch.from_arrays(rows.columns, schema=self.table.schema), 1)
         self._keys.upsert(keys, 1)
         for read in reads:
-            self._bases.update((key, (read, row)) for row, key in enumerate(self._codec.encode(read.keys).to_pylist()))
+            count = len(read.keys)
+            places = [*read.keys.columns, pa.repeat(len(self._bases), count), pa.array(np.arange(count))]
+            self._bases.append(read)
+            self._base_places.upsert(batch_of_columns(places, self._base_places.schema), 1)
 
     def _execute(self, change: TableChange) -> None:
         if change.batch is None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from operator import attrgetter, itemgetter, ne
+from operator import itemgetter, ne
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -79,12 +79,6 @@ def disjoint(ranges: Sequence[Bounds]) -> list[Bounds]:
     ends = sorted(steps)
     depths = itertools.accumulate(map(steps.__getitem__, ends))
     return [*itertools.compress(itertools.zip_longest(ends, ends[1:]), depths)]
-
-
-def has_key(ranges: Sequence[KeyRange], key: bytes) -> bool:
-    """Whether one of `ranges`, which are disjoint and ascend, has `key`."""
-    at = bisect_right(ranges, key, key=attrgetter("lower"))
-    return at > 0 and key in ranges[at - 1]
 
 
 def encode_start(info: TableInfo, values: Sequence[object], *, text: bool = False) -> bytes:
