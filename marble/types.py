@@ -137,7 +137,7 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """Who takes part in a group: etcd's ``ConfState``. All tuples ascend and name no node twice.
+    """The members of a Raft group: etcd's ``ConfState``. All tuples ascend and name no node twice.
 
     - While ``outgoing`` is not empty the group is joint (Raft §6): a majority of ``voters`` and one of ``outgoing`` decide.
     - ``learners`` get the log and have no vote; none of them is in ``voters`` or ``outgoing``.

@@ -8,9 +8,9 @@
         async for batch in orders.scan(["city"]):
             ...
 
-Rule 1: the loop never waits for a disk, a node or a lock that is held for long. Small writes that are under way together leave from the
-loop's own thread, and their answers come back many at a time; what would block runs on a few threads that all calls of a database share.
-Rule 2: a call that is cancelled took effect or did not, as after a lost answer, and the next one works. What only reads ends then.
+The event loop never waits for a disk, a node or a long-held lock. Concurrent small writes are sent from the loop's thread, and blocking
+calls run on a small thread pool. A cancelled change may or may not take effect, as after a lost response, and later calls work. A cancelled
+read ends.
 
 A database may be used on any loop, also when the one in which it was opened has ended.
 """

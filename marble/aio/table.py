@@ -97,7 +97,7 @@ class Table:
     async def write(self, data: object, *, if_absent: bool = False) -> int:
         """Upsert rows; see `marble.database.Table.write`.
 
-        Thousands of tasks can write at once: single batches that are under way together need no thread, and share syncs.
+        Thousands of tasks can write at once: concurrent single batches need no thread, and share syncs.
         """
         if (bound := self._in_block()) is not None:
             return await self._collect(bound.write, awaited(data), if_absent=if_absent)

@@ -68,7 +68,7 @@ def go_back(
     if reach_us := max((beyond[group] for group in beyond if group < FIRST_GROUP), default=0):
         raise OutOfReachError(f"what is kept goes back to {shown(reach_us)} only: take an earlier backup")
     if begins_us:
-        raise OutOfReachError(f"these data begin at {shown(begins_us)}, after that moment")
+        raise OutOfReachError(f"these data begin at {shown(begins_us)}, after that time")
     return beyond
 
 
@@ -123,9 +123,9 @@ def check_partitions(tables: Iterable[TableInfo], groups: Collection[int]) -> No
     for table in tables:
         if any(group not in groups for group in partitions_of(table)):
             raise PartitionsMissingError(
-                f"table {table.name!r} was dropped between that moment and this backup, with its partitions, of which none is left, or "
+                f"table {table.name!r} was dropped between that time and this backup, with its partitions, of which none is left, or "
                 "some nodes are away: take the backup before it as it is, without --at. For up to an hour after the drop the nodes have "
-                "them: `marble restore URL URL --table NAME --at MOMENT`"
+                "them: `marble restore URL URL --table NAME --at TIME`"
             )
 
 

@@ -271,7 +271,7 @@ class Repository:
             if found.name not in self._names():
                 raise UsageError(f"backup {found.name} was removed meanwhile: take a newer one") from None
             raise CorruptionError(
-                f"backup {found.name} is damaged, and later ones may share that file: back up into a new place ({error})",
+                f"backup {found.name} is corrupt, and later ones may share that file: back up into a new place ({error})",
                 self.place,
             ) from None
 

@@ -126,7 +126,7 @@ class _Verifier:
                 self._miss(
                     group,
                     segment.DIRECTORY,
-                    f"the log of group {group} begins after entry {state.purged_index}, and no sound snapshot goes up to there",
+                    f"the log of group {group} begins after entry {state.purged_index}, and no valid snapshot goes up to there",
                 )
         if any(group >= FIRST_GROUP for group in self._missing.values()):
             self._excuse_partitions()
@@ -210,7 +210,8 @@ class _Verifier:
             self._look_at(segment.SYNCED_PATH, self._verify_mark)
         elif paths:
             self._add(
-                segment.SYNCED_PATH, "it is missing, as after a copy: damage at the log's end looks like a torn tail"
+                segment.SYNCED_PATH,
+                "it is missing, as after a copy: corruption at the log's end looks like a torn tail",
             )
         try:
             log = Log.open(files, LogOptions(cache_bytes_max=0), writable=False)

@@ -1,7 +1,6 @@
-"""A cluster as its operator sees it: who takes part, who leads, what is kept.
+"""Administers a running cluster: membership, leadership and snapshots.
 
-Rule 1: what an operator asks for is sent again only after a refusal. A lost answer is an `OutcomeUnknownError`, after which
-`ClusterAdmin.members` tells what came of it.
+A request is retried only after a refusal. A lost response raises `OutcomeUnknownError`; `ClusterAdmin.members` then shows the outcome.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from marble.types import Change, Members, Transition
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Who takes part in a cluster, and where they are found (``host:port`` by node)."""
+    """The members of a cluster, and their addresses (``host:port`` by node)."""
 
     members: Members
     endpoints: Mapping[int, str]
@@ -49,7 +48,7 @@ class ClusterAdmin:
     Parameters
     ----------
     url
-        ``grpc://host:port,host:port,…``, or ``grpc+tls://…``: one or more nodes of it. Who calls is in the environment
+        ``grpc://host:port,host:port,…``, or ``grpc+tls://…``: one or more nodes of it. The credentials come from the environment
         (`marble.transport.security.credentials`).
     timeout_s
         How long a call may take, in seconds, finding a leader included.
@@ -62,7 +61,7 @@ class ClusterAdmin:
         """The partitions that the last change gave up, if it was forced."""
 
     def members(self, *, consistency: str = "linearizable") -> Membership:
-        """Who takes part.
+        """The cluster's members.
 
         Parameters
         ----------
@@ -88,9 +87,9 @@ class ClusterAdmin:
         *,
         force: bool = False,
     ) -> int:
-        """Change who takes part; returns the index at which that is committed.
+        """Apply membership changes; returns the index at which that is committed.
 
-        If several voters change, those that go are needed for as long as `members` are ``joint``.
+        If several voters change, those that leave are needed for as long as `members` are ``joint``.
 
         Parameters
         ----------
@@ -106,10 +105,10 @@ class ClusterAdmin:
         Raises
         ------
         UsageError
-            If the changes make no sense: an unknown node removed, the last voter removed, a new node without a place. If they do harm:
+            If the changes are invalid: an unknown node removed, the last voter removed, a new node without an address. If they are unsafe:
             a node gets a vote that does not answer and is needed for a majority, or partitions are given up.
         UnavailableError
-            If another change was under way for the whole time. Nothing was changed.
+            If another change was pending for the whole time. Nothing was changed.
         OutcomeUnknownError
             If the answer was lost: look at `members`.
         """
@@ -148,7 +147,7 @@ class ClusterAdmin:
         return {endpoint: _whole(self._backend.ask_one(endpoint, "snapshot", b""), "index") for endpoint in asked}
 
     def close(self) -> None:
-        """Give everything back. Idempotent."""
+        """Release all resources. Idempotent."""
         self._backend.close()
 
     def __enter__(self) -> ClusterAdmin:

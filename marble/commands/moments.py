@@ -22,7 +22,7 @@ def moment_us(text: str) -> int:
         found = datetime.datetime.fromisoformat(written[1])
     except ValueError:
         raise UsageError(
-            f"{text!r} is no moment: write it as 2026-12-22 10:30:00, in UTC, or with its zone behind it"
+            f"{text!r} is not a timestamp: write it as 2026-12-22 10:30:00, in UTC or followed by its zone"
         ) from None
     if found.tzinfo is None:
         found = found.replace(tzinfo=datetime.UTC)

@@ -1,6 +1,6 @@
-"""What a cluster and a node are told before they start, and the check of every word of it.
+"""The configuration of clusters and nodes, and its validation.
 
-Rule 1: a config object that exists is valid. Whatever is wrong is a `UsageError` that names the key, what it holds,
+Every config object is valid. A mistake raises a `UsageError` that names the key, what it holds,
 what it may hold and, for a key that does not exist, the nearest one that does.
 
 - Limits carry their unit last (``_ms``, ``_bytes_max``); ``snapshot_distance``, ``max_log_size`` and ``max_entry_size``

@@ -35,7 +35,7 @@ class RaftClusterConfig:
 
     Invariants: every field is valid; `endpoints` holds 1 to `NODES_MAX` distinct ``host:port``;
     ``heartbeat_ticks < election_ticks``; every limit admits at least one entry of ``max_entry_size``.
-    ``docs/reference/configuration.md`` has the bounds of each value, and is made from the texts below.
+    ``docs/reference/configuration.md`` has the bounds of each value, and is generated from the docstrings below.
 
     Parameters
     ----------

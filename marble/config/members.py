@@ -141,7 +141,7 @@ def decode_members(payload: pa.Buffer) -> tuple[Members, dict[int, str]]:
     try:
         batch.validate(full=True)
     except pa.ArrowInvalid as error:
-        raise ProtocolError(f"a damaged membership: {error}") from None
+        raise ProtocolError(f"a corrupt membership: {error}") from None
     if batch.num_rows != 1:
         raise ProtocolError(f"a membership of {batch.num_rows} rows")
     # A batch whose nulls contradict its schema passes for valid, so they are looked for here.

@@ -137,7 +137,7 @@ class NodeConfig:
     def _check_joining(self, given: str) -> None:
         endpoint = canonical_endpoint(given, what="[node] endpoint")
         if not self.join:
-            raise UsageError(f"[node] endpoint {endpoint!r} beside an id is for a node with join = true")
+            raise UsageError(f"[node] endpoint {endpoint!r} together with an id is for a node with join = true")
         for node, other in self.cluster.endpoints.items():
             if (node == self.id) != (other == endpoint):
                 raise UsageError(

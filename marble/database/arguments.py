@@ -203,7 +203,7 @@ def dividing_values(table: TableInfo, values: object) -> pa.RecordBatch:
         or len(given) != len(by)
         or any(value is None and name not in table.options.nullable_key for name, value in zip(by, given, strict=True))
     ):
-        how = f"is divided by {list(by)}: give a value for each" if by else "has no partitions"
+        how = f"is partitioned by {list(by)}: give a value for each" if by else "has no partitions"
         raise UsageError(f"table {table.name!r} {how}, not {values!r:.200}")
     fields = [table.schema.field(name) for name in by]
     return batch_of_columns(

@@ -76,7 +76,7 @@ class Following:
 
     @property
     def index(self) -> int | None:
-        """The last entry of which all was given out: what to pass as ``since`` to go on from here. None while a snapshot comes."""
+        """The last log index that was delivered completely. Pass it as ``since`` to resume. None during a snapshot."""
         return self._index
 
     def _next[T](self, shape: Callable[[Mapping[int, pa.RecordBatch]], T | None]) -> T:
@@ -147,7 +147,7 @@ class Following:
         self._stream.close()
 
     def close(self) -> None:
-        """End it; who waits for the next change gets no more. Any thread; idempotent."""
+        """End the subscription, also for a thread that is waiting on it. Thread-safe and idempotent."""
         self._closed = True
         self._end_streams()
         if (mending := self._mending) is not None:

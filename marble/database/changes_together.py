@@ -37,7 +37,7 @@ def follow_together(
     first = tables[0]
     if {info.home for info in tables} != {first.home} or first.partitioning is None or first.partitioning.ranges:
         raise UsageError(
-            "tables with partitions are followed together only if they lie together, since other changes have no common order: make them "
+            "partitioned tables share a feed only if they are co-located, since other changes have no common order: make them "
             "with create_table(..., together_with=...), or follow each table by itself, with Table.changes()"
         )
     if all(is_of_another(info, since) for info in tables):

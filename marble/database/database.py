@@ -65,7 +65,7 @@ class Database:
     Attributes
     ----------
     place
-        Where it was found, for who reads: a directory or an address; empty if nobody said.
+        Its directory or address, for messages. It may be empty.
     """
 
     def __init__(self, router: Router, place: str = "") -> None:
@@ -117,12 +117,11 @@ class Database:
             The columns of the primary key, in the order in which rows are sorted. None: the table is append-only, and its
             rows are sorted by the columns ``_index`` and ``_row``, which marble adds and fills. See `consumer`.
         exist_ok
-            Accept a table of the same name if its definition is the same, or was before it was altered. Names in writes through the
-            returned `Table` then mean the columns of `schema`, whatever they are called now.
+            Open an existing table if it has this definition, or had it before it was altered. Writes through the returned `Table` then use
+            the column names of `schema`.
         merge
-            For state that only accumulates: an operator for each column that has one, out of ``"sum"``, ``"min"``, ``"max"``,
-            ``"count"``, ``"append"``, ``"last"`` and ``"bit_or"``. A write then merges its rows into those with the same keys,
-            instead of replacing them; columns without operator are replaced. See `marble.lsm.merge`.
+            Merge operators by column: ``"sum"``, ``"min"``, ``"max"``, ``"count"``, ``"append"``, ``"last"`` or ``"bit_or"``. A write is
+            then combined with the existing row. Columns without an operator are replaced.
         keep
             Which of the rows written with one key stays: the ``"first"``, or the one with the ``marble.largest(column)`` or
             ``marble.smallest(column)``. None: the last. Not together with `merge`.
@@ -137,27 +136,24 @@ class Database:
         ttl_clock
             ``"watermark"``: rows expire by event time, as `Transaction.advance_watermark` advances it, and not by the nodes' clocks.
         compression
-            ``"lz4"`` or ``"zstd"`` for files that are seldom written anew. None: uncompressed, mapped as they are.
+            ``"lz4"`` or ``"zstd"`` for files that are rarely rewritten. None: no compression.
         replicated
-            False: a table of this process alone, in the same log; not for clients of a cluster.
+            False: a local table, which only this process can use.
         partitions
             Spread the rows over so many Raft groups, each with its own leader, up to 1,024. None: all are in one.
         partition_by
-            The key columns that say in which partition a row is: rows with the same values there are together. None: the first.
-            ``marble.ranges``: each partition has a range of keys, which it divides with another one when it has grown.
+            The key columns to hash. None: the first. ``marble.ranges``: each partition has a range of keys, which splits when it grows.
             ``marble.explicit(column)``: that column holds the partition's number.
         replicas
             How many nodes hold each partition, or all if there are fewer. None: as the cluster's configuration says, usually 3.
         index
-            Columns by which rows are looked up, too, as `create_index` takes them, or a list of several such lists. A table that is there
-            gets them as well.
+            The columns of a secondary index, as for `create_index`, or a list of such lists. They are also added to an existing table.
         keep_before
-            Keep the rows that changes replace or delete, for who follows the table with ``changes(before=True)``. Each write then looks up
-            what is there.
+            Keep before-images for ``changes(before=True)``. Each write then reads the rows that it replaces.
         together_with
-            A table with partitions: rows with the same values in the columns that divide them lie together then, in the same partition on
-            the same nodes, and one transaction changes both. `partition_by` may be left out where only one choice of key
-            columns fits, or the key begins with columns of the same names other than ``id``.
+            A partitioned table to co-locate with: rows with equal partitioning values share a partition, so a transaction on both is a
+            single write. `partition_by` may be left out where only one choice of key columns fits, or the key begins with columns of the
+            same names other than ``id``.
         nullable_key
             The key columns that may be null; True: all. Null equals null there, and sorts last.
         queue_bytes_max
@@ -167,8 +163,7 @@ class Database:
         Raises
         ------
         UsageError
-            If the definition is not allowed (see `marble.model.schema.check_table` and `marble.model.table_options.check_options`), or
-            the name is taken. Callers who ask for the same definition at the same time all get the table.
+            The definition is invalid, or the name is taken. Concurrent calls with the same definition all succeed.
         """
         if not isinstance(schema, pa.Schema) and hasattr(schema, "__arrow_c_schema__"):
             schema = pa.schema(schema)
@@ -294,7 +289,7 @@ class Database:
         return copy.copy(kept)
 
     def tables(self) -> list[TableInfo]:
-        """All tables, in order of their names. Those with the positions of consumers belong to their own, and are left out."""
+        """All tables, in order of their names. Those that store consumers' positions are left out."""
         tables = self._router.tables()
         positions = {consumers_name(each.name) for each in tables if each.options.append_only}
         return [each for each in tables if each.name not in positions or not each.schema.equals(CONSUMERS_SCHEMA)]
@@ -307,9 +302,9 @@ class Database:
         name
             The table.
         prefer
-            For a program that embeds a node: the numbers of those partitions that this node is to lead from now on, so that they are
-            written and read in this process. That takes a moment, for as long as the node needs to get their rows. It holds until
-            the node says something else, ``[]`` for none, or another node asks for the same partition. None: nothing changes.
+            In a program that embeds a node: the partitions that this node should lead, so that their reads and writes stay in the process.
+            Leadership moves once the node has their rows. The preference lasts until the next one, ``[]`` for none, or until another node
+            requests the same partition. None: no change.
 
         Raises
         ------
@@ -333,9 +328,8 @@ class Database:
     def led_partitions(self, name: str) -> list[int]:
         """The numbers of those partitions of table `name` that the node in this process leads now, as far as it knows.
 
-        It asks no other node, unless this one has not heard of the table. To have one process at a time do something for each partition,
-        let it be the one that leads, and have the transactions there require what it builds on: another one may lead by the time they take
-        effect.
+        It asks another node only if this one does not know the table. Use it to divide work among processes, and guard that work with
+        conditions: another node may lead by the time a transaction commits.
 
         Raises
         ------
@@ -357,27 +351,27 @@ class Database:
         return [number for number in range(info.partitioning.count) if host.leader(info.group(number))]
 
     def create_index(self, table: str, columns: Sequence[str], *, exist_ok: bool = False, unique: bool = False) -> None:
-        """Have the rows of `table` found by `columns`, too: `Table.scan`, SQL and datasets use it by themselves.
+        """Create a secondary index on `columns`. `Table.scan`, SQL and datasets use it automatically.
 
         ::
 
             db.create_index("orders", ["customer"])
             db.sql("select * from orders where customer = 'ann'")
 
-        It helps where a filter compares the first of the columns with constants by ``=``, ``<``, ``>`` or ``in``, and says something of
-        the others, unless they are never null. Each node makes it in the background for the rows that there are.
+        It is used if a filter compares the first column with constants by ``=``, ``<``, ``>`` or ``in``, and constrains all nullable ones.
+        Each node builds it in the background.
 
         Parameters
         ----------
         exist_ok
-            Accept an index of these columns that is there, also if they were renamed since; and that one of them was dropped.
+            Do nothing if the index exists, also under renamed columns, or if one of its columns was dropped.
         unique
-            Refused: a write looks at no other rows. The error says what to do instead.
+            Not supported. The error says what to do instead.
 
         Raises
         ------
         UsageError
-            There is no such table or column, or one that has no order, or there is that index.
+            The table or a column does not exist, a column's type has no order, or the index exists.
         """
         if unique:
             raise UsageError(
@@ -527,7 +521,7 @@ class Database:
         table: Table | str | None = None,
         partition: int | None = None,
     ) -> Lease:
-        """The right to be the only one who does what `name` says, among all who use this database. See `Lease`.
+        """A cluster-wide lock that expires if its holder dies. See `Lease`.
 
         ::
 
@@ -540,19 +534,19 @@ class Database:
         Parameters
         ----------
         name
-            Up to 256 bytes. It has nothing to do with names of tables.
+            Up to 256 bytes. A lease and a table may share a name.
         ttl_s
-            How long others wait for a holder of which nothing is heard, 1 second to 7 days, by the log's time. It is renewed all the while.
+            How long the lease outlives its last renewal: 1 second to 7 days of log time. It is renewed automatically.
         timeout_s
-            How long entering the block waits for the lease; then it raises UnavailableError. If the question had no answer by then it
-            raises OutcomeUnknownError, and what was granted is given back. None: until it is free, and for a cluster that does not answer
-            as long as any call.
+            How long entering the block waits for the lease; then it raises UnavailableError. If a request had no response by then, it
+            raises OutcomeUnknownError, and a late grant is released. None: until the lease is free. An unresponsive cluster times out as
+            for any call.
         on_lost
             Called on another thread when the lease is lost.
         table, partition
-            Let this partition of a table keep it, so that transactions there can require it, and a node that leads it decides alone. Names
-            of leases are its own. None: it is kept with the tables without partitions. Without `partition` it is the one that
-            `table` is, or the first.
+            Store the lease in this partition, so that transactions there can require it without two-phase commit. Each partition has its
+            own lease names. None: store it with the unpartitioned tables. Without `partition`, it is the partition that `table` is, or the
+            first.
         """
         lease = Lease(self._keeper(table, partition), name, ttl_s, timeout_s, on_lost)
         self._leases[id(lease)] = lease
@@ -586,16 +580,15 @@ class Database:
         snapshot: bool = False,
         before: bool = False,
     ) -> TablesChanges:
-        """Follow several tables together: dicts of batches by name of their table, each as `Table.changes` gives it.
+        """Subscribe to several tables. Yields dicts of batches by table name, each as `Table.changes` gives it.
 
-        What one entry did to all of them comes in one dict. So whoever has dealt with one has these tables as they were at one index,
-        ``TablesChanges.index``; a table to which nothing happened is not in it.
+        All changes of a log entry come in one dict, so after each dict the subscriber has the tables as of one log index,
+        ``TablesChanges.index``. Tables without changes are left out.
 
         Parameters
         ----------
         tables
-            Which ones: all replicated, or none. Those with partitions must lie together (`together_with` of `create_table`), and have a
-            position as `Table.changes` describes.
+            All replicated or all local. Partitioned tables must be co-located, and have a position as `Table.changes` describes.
         since, until, timeout_s, snapshot, before
             As for `Table.changes`. A snapshot has all tables at one index, and is whole when ``index`` is not None.
 
@@ -637,7 +630,7 @@ class Database:
         Parameters
         ----------
         query
-            ``select`` and what else DuckDB answers with rows; ``insert into TABLE select ...`` or ``values ...``, also with
+            ``select`` or another query that returns rows; ``insert into TABLE select ...`` or ``values ...``, also with
             ``or replace`` or ``on conflict``; or ``update TABLE set ...`` and ``delete from TABLE``, with a ``where`` over the row.
         parameters
             Values for ``?`` or ``$1``, in order, or for ``$name``, by name.
@@ -653,7 +646,7 @@ class Database:
         Raises
         ------
         UsageError
-            DuckDB is not installed or refuses the statement, or it is a change that could not be kept exact: it says why.
+            The statement is invalid or not supported. The message says why.
         ConditionError
             A plain ``insert`` has a key that exists, or has one key twice. Or other writers kept changing the statement's rows.
         """
@@ -677,13 +670,13 @@ class Database:
             return Statements(self._router, self._router.tables).run(query, parameters, work, validate=validate)
 
     def status(self) -> dict[str, Any]:
-        """What the node, or the cluster as far as this client sees it, says of itself."""
+        """The status of the embedded node, or of the cluster as this client sees it."""
         return self._router.status()
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
         """Make a copy of all tables as they are on the disk now, while reads and writes go on.
 
-        The files are linked, not copied, so it takes milliseconds and hardly any room at first. Every write that has returned is in it.
+        The files are hard-linked, so it takes milliseconds and almost no space at first. It has every acknowledged write.
         To use it, restore it (``marble restore``), which makes the directory of a new cluster.
 
         Parameters
@@ -701,15 +694,15 @@ class Database:
         UsageError
             `path` exists or cannot be made, or the data are in another process.
         UnavailableError
-            No majority of a cluster says which writes have returned.
+            No quorum confirms the commit index.
         """
         return self._router.checkpoint(path)
 
     def close(self) -> None:
-        """Give everything back. Idempotent; later calls on the database and its tables raise UsageError.
+        """Release all resources. Idempotent; later calls on the database and its tables raise UsageError.
 
-        It waits for writes that are under way; their futures tell what came of them. Leases that are still held are `Lease.lost` from
-        now on, and free when their time is over. In a callback of a write it returns at once, and a thread of its own closes.
+        It waits for pending writes, whose futures have their results. Leases that are still held become `Lease.lost`, and expire. In a
+        write's callback it returns at once, and another thread closes the database.
         """
         if is_calling_back():
             set_aside("marble-close", self.close)

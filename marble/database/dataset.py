@@ -322,7 +322,9 @@ def _with_dictionaries(table: str, schema: pa.Schema, columns: Sequence[str]) ->
             raise UsageError(f"table {table!r} has no column {name!r}{nearest(name, schema.names)}")
         field = schema.field(place)
         if field.type not in (pa.string(), pa.large_string()):
-            raise UsageError(f"table {table!r}: column {name!r} is of type {field.type}: only texts have dictionaries")
+            raise UsageError(
+                f"table {table!r}: column {name!r} is of type {field.type}: only strings have dictionaries"
+            )
     return with_dictionaries(schema, dict.fromkeys(columns))
 
 

@@ -61,7 +61,7 @@ def division_beside(
     """How table `name` is to be divided so that it lies together with `other`."""
     if partitions is not None or replicas is not None or isinstance(by, Ranges):
         raise UsageError(
-            f"table {name!r} is to lie together with {other.name!r}, and so has its partitions and replicas: leave those arguments out"
+            f"table {name!r} is co-located with {other.name!r}, and so has its partitions and replicas: leave those arguments out"
         )
     columns = _columns(name, key, by) or columns_beside(name, schema, key, other)
     found = partitioning_beside(name, schema, key, columns, other)

@@ -169,7 +169,7 @@ class LeaseWait:
 
 
 class Lease:
-    """The right to be the only one; a context manager: entering waits for it, leaving gives it back.
+    """A cluster-wide lock with a time to live. Entering the block acquires it, and leaving releases it.
 
     It is renewed while it is held. Thread-safe, except that one thread enters and leaves.
     Made by `marble.database.Database.lease`.
@@ -177,11 +177,11 @@ class Lease:
     Attributes
     ----------
     name
-        What it is for.
+        The lease's name.
     token
-        Larger for each holder than for all before; 0 before it is held.
+        A fencing token, which increases with each holder; 0 before it is held.
     lost
-        Set when the lease is no longer held, although it was not given back.
+        Set when the lease is no longer held, although it was not released.
     """
 
     def __init__(
@@ -244,7 +244,7 @@ class Lease:
         self.release()
 
     def release(self) -> None:
-        """Give it back now, so that the next one need not wait for its end. Idempotent."""
+        """Release it now, so that the next holder need not wait for it to expire. Idempotent."""
         if self._process != os.getpid():
             return  # It stays the parent's.
         was_kept = self._keep_no_longer()

@@ -283,10 +283,10 @@ def _check_time(value: object, type_: pa.DataType) -> None:
     if not isinstance(value, datetime):
         return
     if pt.is_date(type_) and value.time() != time(0):
-        raise pa.ArrowInvalid(f"{value!r} is a moment and not a day")
+        raise pa.ArrowInvalid(f"{value!r} is a timestamp, not a date")
     if pt.is_timestamp(type_) and (value.tzinfo is None) != (type_.tz is None):
         raise pa.ArrowInvalid(
             f"{value!r} has a time zone, and the column has none: give it without, value.replace(tzinfo=None)"
             if type_.tz is None
-            else f"{value!r} has no time zone: say which moment it is, e.g. value.replace(tzinfo=datetime.timezone.utc)"
+            else f"{value!r} has no time zone: add one, e.g. value.replace(tzinfo=datetime.timezone.utc)"
         )

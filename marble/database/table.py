@@ -161,7 +161,7 @@ class Table:
         return 0 if self.info.partitioning is None else self.info.partitioning.count
 
     def partition(self, number: int) -> Table:
-        """One partition as a table of its own, with what only that has: indexes, changes, and transactions.
+        """One partition as a `Table`, with its own log indexes, change feed and transactions.
 
         Its `write` refuses rows that belong elsewhere. A transaction finds rows by their keys, as in the whole table.
         """
@@ -231,10 +231,10 @@ class Table:
         return pa.array(numbers)
 
     def partition_of(self, values: object) -> int:
-        """The number of the partition that has the rows with these values in the columns by which the table is divided.
+        """The number of the partition for these values of the partitioning columns.
 
-        A single value, or a tuple of them where there are several columns. With ranges of keys it is the one that was last heard of:
-        `Database.table` looks anew.
+        A single value, or a tuple of them where there are several columns. With range partitioning it uses the last known ranges, which
+        `Database.table` refreshes.
         """
         number: int = self.partitions_of(dividing_values(self.info, values))[0].as_py()
         return number
@@ -252,7 +252,7 @@ class Table:
         default: Mapping[str, object] | None = None,
         exist_ok: bool = False,
     ) -> int:
-        """Change the table's columns, all at one index. Nothing that is stored is written anew for it.
+        """Change the table's columns atomically, without rewriting stored rows.
 
         ::
 
@@ -264,31 +264,30 @@ class Table:
         Parameters
         ----------
         add
-            New columns, which stand behind the others: types by name, or fields, which may say ``nullable=False``. Writers may leave
+            Columns to append: types by name, or fields, which may say ``nullable=False``. Writers may leave
             them out.
         drop
-            Names of columns that go.
+            Names of the columns to remove.
         rename
             New names of columns by the old ones.
         widen
-            Types of columns that hold all that the old ones do: more bits, more digits, ``large_string``; a field makes a column nullable.
+            Wider types by column: more bits, more digits, ``large_string``; a field makes a column nullable.
         default
-            What new columns have in rows that are there, and in those written without them. None: null.
+            Values of new columns in existing rows, and in rows written without them. None: null.
         exist_ok
-            Pass over all that is so already, so that several programs may ask for the same whenever they start. On a table of
-            ``create_table(exist_ok=True)`` that is also what was done once, in the order of the calls. Without it only new columns are
-            passed over that somebody has added just so, and a call that would change nothing.
+            Skip changes that were already made, so that programs can run their migrations at every start. On a table of
+            ``create_table(exist_ok=True)``, that includes changes that were made once, in the order of the calls. Without it, only columns
+            that were added with the same type and default are skipped, and a call that would change nothing.
 
         Returns
         -------
         int
-            The index from which on the table is so. Reads of earlier states give the columns of then. It says nothing of the
-            entries of partitions.
+            The log index of the change. Reads of earlier states have the earlier columns. It is not an index of any partition.
 
         Raises
         ------
         UsageError
-            That cannot be done so: the key stays as it is, and types never become narrower. It says what to do instead.
+            The change is not possible, for example because it alters the key or narrows a type. The message says what to do instead.
         """
         if self._all is not None:
             raise UsageError(f"all partitions of table {self.name!r} have the same columns: alter the whole table")
@@ -340,8 +339,8 @@ class Table:
         -------
         int
             The index at which the last batch is committed, durable on a majority, and readable; 0 without rows or in a block. Others may
-            have written rows of earlier batches before that, which ``unchanged_since`` does not see. Small writes of other rows that
-            are under way meanwhile may get the same index.
+            have written rows of earlier batches before that, which ``unchanged_since`` does not see. Small writes of other rows that are
+            concurrent may get the same index.
 
         Raises
         ------
@@ -559,7 +558,7 @@ class Table:
         work.add(TableChange(EntryKind.UPDATE, table, rows) for rows in batches)
 
     def delete(self, keys: object) -> int:
-        """Delete the rows with these keys; keys without a row are passed over.
+        """Delete the rows with these keys; keys without a row are ignored.
 
         Parameters
         ----------
@@ -807,7 +806,7 @@ class Table:
             the first key columns (comparisons with constants, ``isin``, ``starts_with``, joined by ``&``) is used to read
             only those keys.
         prefix
-            Only keys that begin so: a value of the first key column, or a tuple of values of the first ones.
+            Only keys with this prefix: a value of the first key column, or a tuple of values of the first ones.
         between
             A pair (from, to): only keys whose columns after those of `prefix` lie there, both ends included. Each end is a
             value, a tuple of values, or None for no bound.
@@ -874,7 +873,7 @@ class Table:
         snapshot: bool = False,
         before: bool = False,
     ) -> Changes:
-        """Follow what is written: every change after entry `since`, in the order of the log, and then those to come.
+        """Subscribe to the table: every change after log index `since` in log order, and then new ones as they commit.
 
         ::
 
@@ -883,51 +882,48 @@ class Table:
 
         A batch has the table's columns, and ``_marble_operation``, ``_marble_index`` (the entry), ``_marble_key`` and ``_marble_end``:
 
-        - ``write``: a row as it was written. In a table with merge operators that is what was given, not what came of it: a 1 in a
-          column that counts, null in one that was left out.
-        - ``delete``: the key columns; the others are null. There may have been no such row.
-          A row that expires is deleted so.
-        - ``delete_range``: all rows with ``_marble_key <= key < _marble_end`` went, as these columns have the keys of other changes; an
-          end that is null is none. The table's columns are null.
-        - ``alter``: from here on the table has the columns of this batch; the row has what rows that are there have in new ones. Changes
-          before it come in the columns of then.
-        - ``drop``: the table went, and no more changes follow.
+        - ``write``: a row as it was written. With merge operators it has the input values: 1 for a ``count``, and null for an omitted
+          column.
+        - ``delete``: the key columns; the others are null. The row may not have existed. Expired rows appear as deletes too.
+        - ``delete_range``: all rows with ``_marble_key <= key < _marble_end`` were deleted. Keys are encoded as in other changes, and a
+          null end is unbounded. The table's columns are null.
+        - ``alter``: the table now has the columns of this batch, and the row has the defaults of new ones. Earlier changes have the earlier
+          columns.
+        - ``drop``: the table was dropped, and the feed ends.
 
-        What a transaction did comes in its order, with one index, if it took effect. A write that was refused, or repeated, is no
-        change.
+        A transaction's changes come in order, with one log index. Refused writes and deduplicated retries produce none.
 
-        An entry is never split over two batches. So ``Changes.index``, kept with what was made of the changes, is where to go on after
-        a crash, of this process or of a node: nothing comes twice, nothing is left out.
+        An entry is never split across batches. Store ``Changes.index`` with your results to resume after a crash, without gaps or
+        duplicates.
 
-        Of a table with partitions the changes of each come in its order, and those of different ones in any. ``_marble_partition`` says
-        which it is, and ``Changes.index``, `since` and `until` have an index for each: ``{partition: index}``. A ``delete_range`` is
-        about the rows of its partition alone. With ranges of keys the changes of each key come in order, wherever it moves.
+        Changes are ordered within a partition, but not between partitions. ``_marble_partition`` names the partition, and
+        ``Changes.index``, `since` and `until` are dicts: ``{partition: index}``. A ``delete_range`` applies only to its partition. With
+        range partitioning, a key's changes stay in order when it moves.
 
         Parameters
         ----------
         since
-            The last entry that was dealt with. None: begin with what is written from now on.
+            The last log index that you have processed. None: only new changes.
         until
             End with this entry; or with a snapshot, which is of the present.
         timeout_s
-            After so many seconds, end with the changes that there are then, which a majority must confirm. 0: those that there are now.
-            For a cluster that does not answer it waits as long as any call.
+            After so many seconds, deliver the changes committed by then, and end. 0: end when caught up. An unresponsive cluster times out
+            as for any call.
         snapshot
             Where `since` is None, or older than what the log keeps, begin with the rows that the table has: a ``delete_range`` of
             everything, then a ``write`` for each row, all with the index of that state. Of merged columns these are the results.
         before
-            Give what was there beside what is: ``_marble_before`` is a struct of the table's columns with the row that the change replaced
-            or deleted, null if there was none. A ``write`` is the row that came of it, also in a table with merge operators. A range that
-            was deleted comes as a ``delete`` of each row, so that ``delete_range`` only begins a snapshot: what was known of its keys
-            counts no more. Only for tables that were made with ``keep_before=True``.
+            Add ``_marble_before``, a struct of the row that the change replaced or deleted, or null. A ``write`` then has the resulting
+            row, also with merge operators. A range deletion appears as a ``delete`` of each row, and ``delete_range`` only precedes a
+            snapshot: discard your state for its keys. The table needs ``keep_before=True``.
 
         Raises
         ------
         UsageError
-            The changes after `since` are not kept any more, without `snapshot`; it says from where on they are. Also while they are
-            followed, if that is slower than the log goes. Or the table does not keep what was there `before`.
+            Without `snapshot`, the changes after `since` have been purged, also while the subscriber lags; the message has the first
+            available index. Or the table lacks ``keep_before`` for `before`.
         UnavailableError
-            No node gives more now: go on later from ``Changes.index``.
+            No node is available: resume later from ``Changes.index``.
         """
         info = self.info
         if info.partitioning is not None:
@@ -1013,15 +1009,15 @@ class Table:
 
         For Polars, call its ``to_polars()``.
 
-        The columns and filters that they ask for are those of a `scan`. Each query reads the state of its own moment.
+        The columns and filters that they ask for are those of a `scan`. Each query reads its own snapshot.
 
         Parameters
         ----------
         at_index, consistency, validate
             As for `scan`. A dataset belongs to the transaction block in which it was made.
         dictionary_columns
-            Columns of texts to give as Arrow dictionaries, as pyarrow's Parquet reader does. Where few values occur often, DuckDB groups by
-            them in about a third of the time. A dictionary may have texts that no row has.
+            String columns to return as Arrow dictionaries, as pyarrow's Parquet reader does. Where few values occur often, DuckDB groups by
+            them in about a third of the time. A dictionary may have strings that no row has.
         """
         from marble.database.dataset import TableDataset  # pyarrow.dataset takes a while to load
 

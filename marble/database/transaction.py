@@ -150,7 +150,7 @@ class Transaction:
         at_most: object = None,
         unchanged_since: int | None = None,
     ) -> None:
-        """Let the transaction take effect only if there is a row with this key, and what else is said of it holds.
+        """Commit only if a row with this key exists and meets the given conditions.
 
         ::
 
@@ -159,7 +159,7 @@ class Transaction:
                 t.write("totals", totals)
                 t.write("offsets", pa.table({"source": ["orders-7"], "offset": [42]}))
 
-        ``t.require(lease)`` demands that a lease (`Database.lease`) is still held by whom got it.
+        ``t.require(lease)`` requires that the caller still holds a lease (`Database.lease`).
 
         Conditions are checked at the commit, each after the changes that come before it in the block. If one does not
         hold, leaving the block raises `ConditionError`, and nothing is written. A transaction may have conditions alone.
@@ -172,10 +172,9 @@ class Transaction:
             There must be no such row instead.
         equals
             Columns and values that the row must have: a dict, such as `Table.get` returns, or one row of Arrow data. They are compared as
-            values of the column's type: null equals null, NaN equals NaN, 0.0 equals -0.0, and moments are equal in any time zone.
+            values of the column's type: null equals null, NaN equals NaN, 0.0 equals -0.0, and timestamps are compared across time zones.
         at_least, at_most
-            Columns, and the smallest or the largest values that they may have: a dict, as for `equals`. Null and NaN are neither large nor
-            small enough.
+            Columns, and the smallest or the largest values that they may have: a dict, as for `equals`. Null and NaN never satisfy them.
         unchanged_since
             No other transaction after this index may have written the row: one that a write has returned, or a read with
             ``with_index``.
@@ -232,7 +231,7 @@ class Transaction:
         self._open.advance(TableChange(EntryKind.WATERMARK, found.whole, partition=partition, watermark_us=time_us))
 
     def add(self, table: Table | str, key: object, numbers: Mapping[str, object]) -> None:
-        """Add to numbers of the row with this key, as it is when the transaction takes effect; nobody needs to read it before.
+        """Increment columns of the row with this key at the commit, without reading it.
 
         ::
 
@@ -246,7 +245,7 @@ class Transaction:
         Parameters
         ----------
         numbers
-            What is added, by columns: those of integers, float32, float64 and decimals. In a table with merge operators `write` does it.
+            The increments by column: integer, float32, float64 or decimal. In a table with merge operators, use `write`.
         """
         found, work = self._table(table), self._open
         info, plain = found.whole, found.plain[1]

@@ -114,7 +114,7 @@ class Log:
                 prepare_directory(files)
             return cls(files, LogOptions() if options is None else options, Scan(files), writable)
         except OSError as error:
-            raise InvariantError(f"the log could not be opened ({error}): mend the disk") from error
+            raise InvariantError(f"the log could not be opened ({error}): repair the disk") from error
 
     @property
     def _rest_segment_bytes(self) -> int:
@@ -401,7 +401,7 @@ class Log:
 
     def _check_usable(self) -> None:
         if failure := self.appender.failure:
-            raise InvariantError(f"the log has failed ({failure}): stop this node and mend its disk")
+            raise InvariantError(f"the log has failed ({failure}): stop this node and repair its disk")
         if self._closed:
             raise UsageError("the log is closed")
 
@@ -576,7 +576,7 @@ class Log:
                 try:
                     rewrites = self._read_rewrites()
                 except OSError as error:
-                    raise InvariantError(f"the log could not be read ({error}): mend the disk") from error
+                    raise InvariantError(f"the log could not be read ({error}): repair the disk") from error
                 self._write_rewrites(rewrites)
                 freed += self._delete_unneeded(enough)
         if self.room.resting:
@@ -655,7 +655,7 @@ class Log:
                         continue  # It was rewritten.
                     if isinstance(error, CorruptionError):
                         raise
-                    raise InvariantError(f"the log could not be read ({error}): mend the disk") from error
+                    raise InvariantError(f"the log could not be read ({error}): repair the disk") from error
                 with self._lock:
                     self._cache.remember(found.segment, found.offset, loaded, found.length)
         return entries.batch()

@@ -65,7 +65,7 @@ class EntryReader:
             seal = window.find_frame(place.segment, place.offset, place.length)
         if seal is None or seal.length != place.length:
             raise CorruptionError(
-                "the log was damaged after it had been opened", self._files.describe(path), place.offset
+                "the log was corrupted after it had been opened", self._files.describe(path), place.offset
             )
         data, at = window.view(place.offset, place.length)
         loaded = copy_frame(data, at, seal)

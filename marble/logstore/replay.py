@@ -68,7 +68,7 @@ class Replay:
             except (InvariantError, ProtocolError, CorruptionError) as error:
                 where = files.describe(segment_path(scanned.segment))
                 raise CorruptionError(
-                    f"a sound frame contradicts those before it: {error}", where, scanned.offset
+                    f"a valid frame contradicts those before it: {error}", where, scanned.offset
                 ) from None
         for number, group in sorted(self._groups.items()):
             if group.absent_last > group.extents.purged_index:

@@ -239,7 +239,7 @@ class Scan:
         if mark is not None and mark.segment == number and offset < mark.offset <= window.size:
             raise self._damage(number, offset, "damage in a part of the log that had been synced")
         if self._finds_witness(window, number, offset):
-            raise self._damage(number, offset, "damage with sound frames behind it")
+            raise self._damage(number, offset, "corruption before valid frames")
 
     def _finds_witness(self, window: SegmentReader, number: int, offset: int) -> bool:
         """Whether a sound frame lies behind `offset` whose writer knew the byte at `offset` to be durable.

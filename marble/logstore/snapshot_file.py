@@ -294,7 +294,7 @@ class FileReader:
         except ValueError, TypeError, KeyError, RecursionError:
             raise self.damage(offset, "its end is none") from None
         if row_checksums(batch, rows) != batch.column("checksum").to_pylist():
-            raise self.damage(offset, "its end is damaged")
+            raise self.damage(offset, "its end is corrupt")
         whole = self._made_again(rows, inside)
         if self._files.read(self._path, offset, end_bytes()) != whole:
             raise self.damage(offset, "its end does not fit what is before it")
@@ -389,7 +389,7 @@ class FileReader:
         """The error that says so."""
         where = self._files.describe(self._path)
         return CorruptionError(
-            f"a snapshot is damaged: {what}: replace its node, or restore a sound backup", where, offset
+            f"a snapshot is corrupt: {what}: replace its node, or restore a verified backup", where, offset
         )
 
 

@@ -252,7 +252,7 @@ class Catalog:
         """A table with this home. Raises UsageError if there is none any more."""
         info = next((info for info in self.by_name.values() if info.home == home and info.partitioning), None)
         if info is None:
-            raise UsageError("the table beside which another was to lie has been dropped: choose another one")
+            raise UsageError("the table to co-locate with has been dropped: choose another one")
         return info
 
     def same(self, table: TableInfo) -> TableInfo | None:

@@ -243,7 +243,7 @@ class CatalogEntries:
                 or number < self._working.catalog.next_id
                 or (kept is not None and kept.number >= number)
             ):
-                busy = f"table {info.name!r} is altered by others at this moment: try again"
+                busy = f"table {info.name!r} is being altered by another client: try again"
                 raise UsageError(busy).because(Reason.ALTERED_BY_OTHERS)
             self._check_unlocked(info)
             altered(info, change, number, index, floats=True)

@@ -77,7 +77,7 @@ class JointChanges:
         """
         ended = dict(self._two_phase.ended())
         if not all(part.transaction in ended for part in parts):
-            raise UnavailableError("what was decided by that moment is not known here: choose a later one")
+            raise UnavailableError("what was decided by that timestamp is not known here: choose a later one")
         return [part for part in parts if 0 < ended[part.transaction] <= time_us]
 
     def rows(self) -> list[JointRow]:

@@ -46,7 +46,7 @@ class Moments:
             self._expire(time_us)
             if len(self._announced) >= ANNOUNCED_MAX:
                 raise LimitError.of(
-                    "moments", f"{ANNOUNCED_MAX} moments are kept for scans that have not come yet: retry"
+                    "moments", f"{ANNOUNCED_MAX} read timestamps are kept for scans that have not started: retry"
                 )
         moment = self.wait_for(time_us)
         with self._lock:
@@ -59,7 +59,7 @@ class Moments:
             if time_us in self._announced:
                 return self._announced.pop(time_us)
             if time_us <= (reached_us := self.gate.hold(time_us)):
-                over = f"that moment is over: the log's time is {reached_us}, and {time_us} was asked for"
+                over = f"that timestamp has passed: the log's time is {reached_us}, and {time_us} was asked for"
                 raise UsageError(over).because(Reason.TIMESTAMP_PASSED)
             self._awaited.append(moment)
         return moment
@@ -94,5 +94,5 @@ class Moments:
                 moments, self._awaited = self._awaited, []
         for moment in moments:
             moment.state.set_exception(
-                UnavailableError("the state of that moment is not known here: choose a later one")
+                UnavailableError("the state at that timestamp is not known here: choose a later one")
             )

@@ -48,7 +48,7 @@ RANGED_PARTITIONS: Final = 64
 
 
 class Ranges:
-    """That a table is to be divided by ranges of keys."""
+    """Selects range partitioning: ``partition_by=marble.ranges``."""
 
     def __repr__(self) -> str:
         return "marble.ranges"
@@ -188,12 +188,12 @@ def _check_replicas(name: str, replicas: object) -> None:
 def _check_columns(name: str, key: Sequence[str], by: Sequence[str]) -> None:
     if not by or len(set(by)) < len(by):
         raise UsageError(
-            f"table {name!r}: rows are divided by at least one column of the key {list(key)}, each once, not by {list(by)!a}"
+            f"table {name!r}: rows are partitioned by at least one column of the key {list(key)}, each once, not by {list(by)!a}"
         )
     for column in by:
         if column not in key:
             raise UsageError(
-                f"table {name!r}: rows are divided by columns of the key {list(key)}, and {column!a} is none of them"
+                f"table {name!r}: rows are partitioned by columns of the key {list(key)}, and {column!a} is none of them"
             )
 
 

@@ -294,7 +294,7 @@ def check_whole(table: TableInfo) -> TableInfo:
     if table.partitioning is not None:
         raise UsageError(
             f"table {table.name!r} has {table.partitioning.count} partitions, which are read and written one by one: if it was made "
-            "anew, look it up again; else use marble.connect, which does that, or name a partition in the header marble-group"
+            "again, reopen it; else use marble.connect, which does that, or name a partition in the header marble-group"
         )
     return table
 

@@ -47,14 +47,14 @@ def partitioning_beside(
     UsageError
         They cannot lie together: why, and what to do instead.
     """
-    where, found = f"table {name!r} cannot lie together with {other.name!r}", other.partitioning
+    where, found = f"table {name!r} cannot be co-located with {other.name!r}", other.partitioning
     if found is None:
         raise UsageError(
             f"{where}, which has no partitions: leave together_with out, since transactions go over all tables without partitions"
         )
     if found.ranges is not None:
         raise UsageError(
-            f"{where}, which has ranges of keys: they split where its own rows are many. Divide {other.name!r} by columns instead"
+            f"{where}, which has ranges of keys: they split where its own rows are many. Partition {other.name!r} by columns instead"
         )
     check_partitioning(name, key, replace(found, by=tuple(by)))
     wanted, given = (
@@ -62,7 +62,7 @@ def partitioning_beside(
     )
     if not other.options.explicit_partitions and [field.type for field in wanted] != [field.type for field in given]:
         raise UsageError(
-            f"{where}: that is divided by {_listed(wanted)}, and this would be by {_listed(given)}: name as many columns of the key "
+            f"{where}: that is partitioned by {_listed(wanted)}, and this would be by {_listed(given)}: name as many columns of the key "
             f"{list(key)} in partition_by, of the same types"
         )
     return replace(found, by=tuple(by), home=other.home)

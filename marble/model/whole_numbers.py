@@ -48,7 +48,7 @@ class FloatPromise:
             ends = pc.min_max(column)
             for value in (ends["min"].as_py(), ends["max"].as_py()):
                 if value is not None and abs(value) > most:
-                    raise UsageError(f"{unfit(table, floats, most, value)}. It is to be altered so at this moment")
+                    raise UsageError(f"{unfit(table, floats, most, value)}. That change is in progress")
 
 
 def is_float_of(field: pa.Field, wanted: pa.Field) -> bool:

@@ -19,19 +19,19 @@ def connect(
     tls_cert: str | os.PathLike[str] | None = None,
     tls_key: str | os.PathLike[str] | None = None,
 ) -> Database:
-    """Connect to a cluster, or open what a test or a small installation has in its place.
+    """Connect to a cluster, or open an embedded database in its place.
 
     Parameters
     ----------
     url
         ``grpc://host:port,…`` or, if its nodes encrypt, ``grpc+tls://…``. Also ``":memory:"``, or a directory that begins with ``/`` or
-        ``.``: then it is as `marble.open` of that, and the rest says nothing.
+        ``.``: that calls `marble.open`, and ignores the other arguments.
     timeout_s
         How many seconds a call may take.
     token, token_file
         The bearer token, or a file with it, which is read again when it changes. None: the file that MARBLE_TOKEN_FILE names.
     tls_ca, tls_cert, tls_key
-        PEM files: who signs the nodes' certificates (None: MARBLE_CA, or else whom this machine trusts), and the client's own
+        PEM files: the CA of the nodes' certificates (None: MARBLE_CA, or else the system's CAs), and the client's own
         certificate and key, where the cluster wants one (None: MARBLE_CERT and MARBLE_KEY).
 
     Returns
@@ -43,7 +43,7 @@ def connect(
     Raises
     ------
     UsageError
-        If `url` is not of that form, or `timeout_s` or a file is not what it should be.
+        If `url` is not of that form, or `timeout_s` or a file is invalid.
     """
     if isinstance(url, os.PathLike) or (isinstance(url, str) and url.startswith(("/", ".", IN_MEMORY))):
         from marble.node import local  # a client needs no node

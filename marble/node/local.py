@@ -81,20 +81,20 @@ def open(  # noqa: A001
     Parameters
     ----------
     path
-        The data directory, made if missing. One process at a time may have it open. ``":memory:"``: none; each such database is one of
-        its own, and gone when it is closed.
+        The data directory, made if missing. One process at a time may have it open. ``":memory:"``: a private database that is discarded
+        when it is closed.
     max_log_size
         In bytes; writes are refused with UnavailableError while the log is larger. None: no limit.
     max_entry_size
         In bytes; a larger batch is refused with UsageError.
     snapshot_distance
-        Entries between two snapshots, which let the log forget what lies behind them.
+        Entries between two snapshots, after which the log is purged.
     retention
         For how many entries back the tables can be read as they were (``at_index=``). It keeps their memory and files, too.
     changes_bytes_max
         How much of the log is kept for `Table.changes`, in bytes. None: 64 MiB. Those since the last snapshot are always there.
     changes_age_max_s
-        What is older than this goes with the next snapshot. 0: however old it is.
+        Older changes are purged at the next snapshot. 0: no age limit.
     http
         ``host:port`` for health, metrics and a page in a browser, e.g. ``"127.0.0.1:0"`` for any free port; its URL is the
         ``page`` of `Database.status`. None: no such port.
@@ -103,7 +103,7 @@ def open(  # noqa: A001
     timeout_s
         For how many seconds to wait while another process has the directory open.
     memory_bytes_max
-        What tables in memory and caches may take together. None: a quarter of the machine's memory, or of the container's, 1 GiB at most.
+        The limit for memtables and caches together. None: a quarter of the machine's memory, or of the container's, 1 GiB at most.
 
     Returns
     -------
@@ -117,7 +117,7 @@ def open(  # noqa: A001
     UsageError
         If the directory belongs to a node of a cluster, or cannot be made.
     CorruptionError
-        If the log is damaged: names the file and the offset.
+        If the log is corrupt; the error names the file and the offset.
     """
     check_bool("trusted_network", trusted_network)
     files = _files_at(path, check_seconds("timeout_s", timeout_s, OPEN_TIMEOUT_MAX_S))

@@ -66,7 +66,7 @@ def unseal(data: bytes, what: str, where: str) -> dict[str, Any]:
     """What `seal` made `data` of. Raises CorruptionError if it is not that, to the byte."""
     found = _from_json(data, what, where)
     if not isinstance(found, dict) or seal(found) != data:
-        raise CorruptionError(f"the {what} is damaged", where, 0)
+        raise CorruptionError(f"the {what} is corrupt", where, 0)
     del found["checksum"]
     return found
 
@@ -130,7 +130,7 @@ def bind(
         found = _from_json(data, "identity file", where)
         # One without a checksum was written by an early version, or is told by what it lacks.
         if isinstance(found, dict) and "checksum" in found and seal(found) != data:
-            raise CorruptionError("the identity file is damaged", where, 0)
+            raise CorruptionError("the identity file is corrupt", where, 0)
         bound = number = None
         if isinstance(found, dict):
             found.pop("checksum", None)
@@ -149,7 +149,7 @@ def bind(
             raise CorruptionError("the identity file does not say which incarnation the directory is", where, 0)
         return Identity(tuple(bound), incarnation)
     if files.exists(LOG_DIRECTORY):
-        raise CorruptionError("there is a log but no identity file beside it", where)
+        raise CorruptionError("there is a log but no identity file", where)
     return make_identity(files, cluster_id, node_id, voters, random)
 
 

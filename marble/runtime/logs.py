@@ -31,7 +31,7 @@ COMPONENTS: Final = {
     "marble.raft": "roles, terms, leaders, members",
     "marble.transport": "links between nodes, and streams that were refused",
     "marble.log": "the durable log: what was recovered, what was lost",
-    "marble.lsm": "files of tables: compaction, damage, healing",
+    "marble.lsm": "table files: compaction, corruption, repair",
     "marble.server": "calls of clients, the HTTP port, credentials",
     "marble.client": "what a client waits for, and its files of credentials",
     "marble.kafka": "the Kafka source: invalid messages, and errors after which it continues",

@@ -493,7 +493,7 @@ def _unpacked(handle: bytes) -> tuple[str, pa.Table | None]:
             found.validate(full=True)
             return asked.query, found
     except ValueError, pa.ArrowException:
-        raise ProtocolError("the parameters in the handle of a statement are damaged") from None
+        raise ProtocolError("the parameters in the handle of a statement are corrupt") from None
 
 
 def _parameters(reader: Any) -> pa.Table | None:

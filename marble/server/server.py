@@ -68,12 +68,12 @@ def create_raft_server(
     data_dir
         The node's own directory, made when the server starts.
     machine
-        What to apply to, still empty: pass ``TableMachine(on_command=...)`` to be called with every operation that
+        An empty state machine: pass ``TableMachine(on_command=...)`` to be called with every operation that
         `RaftServer.propose_operation` replicates.
     node_id
         Which node of the cluster this is. None: the one whose endpoint is that of `transport`, or the only one.
     priority
-        Of several nodes that could lead, the one with the highest is to; 0 to 65,535.
+        Among nodes that could lead, the one with the highest is preferred; 0 to 65,535.
     join
         ``host:port`` where others will find this node, if it is to be added to a cluster that runs already. It then needs a
         `node_id` that no node of the cluster has ever had, starts without members, and waits for `RaftServer.add_node` on
@@ -84,9 +84,9 @@ def create_raft_server(
     http
         ``host:port`` for health, metrics and a page in a browser; port 0 takes any free one. None: no such port.
     sql
-        What queries over Flight SQL may take. None: it is not answered.
+        The limits of Flight SQL queries. None: Flight SQL is off.
     memory_bytes_max
-        What tables in memory and caches may take together. None: a quarter of the machine's memory, or of the container's, 1 GiB at most.
+        The limit for memtables and caches together. None: a quarter of the machine's memory, or of the container's, 1 GiB at most.
     """
     shown = HttpConfig(http) if isinstance(http, str) else http
     return RaftServer(
@@ -234,7 +234,7 @@ class RaftServer:
         UnavailableError
             If the directory or the port is in use.
         CorruptionError
-            If the log is damaged.
+            If the log is corrupt.
         """
         if self._phase is not _Phase.INITIALIZED:
             raise self._out_of_order("start")
@@ -268,7 +268,7 @@ class RaftServer:
     def stop(self, timeout_s: float = 10.0) -> None:
         """End all calls and streams, leave the cluster's traffic, close the log. Idempotent.
 
-        What clients have under way and is not decided yet ends in OutcomeUnknownError. In a callback it returns at once, and a
+        Pending writes end in OutcomeUnknownError. In a callback it returns at once, and a
         thread of its own stops the node. Ctrl-C takes effect when it has ended.
 
         Parameters
@@ -327,7 +327,7 @@ class RaftServer:
         return self._options.node_id
 
     def get_role(self) -> Role:
-        """What this node is in its group now."""
+        """This node's Raft role."""
         return self._started("get_role").node.role
 
     def get_leader_endpoint(self) -> str | None:
@@ -342,7 +342,7 @@ class RaftServer:
         return node.endpoints.get(leader, f"node {leader}")
 
     def trigger_election(self) -> None:
-        """Let this node stand for election now. A healthy leader is not disturbed, if pre-votes are on."""
+        """Start an election at this node. A healthy leader is not disturbed, if pre-votes are on."""
         self._started("trigger_election").node.campaign()
 
     def get_cluster_status(self) -> dict[str, Any]:
@@ -350,7 +350,7 @@ class RaftServer:
         return self._started("get_cluster_status").node.status()
 
     def get_members(self) -> Members:
-        """Who takes part in the cluster, as far as this node has applied it; `get_cluster_status` says where they are."""
+        """The cluster's members, as this node has applied them. `get_cluster_status` has their addresses."""
         return self._started("get_members").node.members()
 
     def propose_operation(
@@ -370,7 +370,7 @@ class RaftServer:
         NotLeaderError
             If this node does not lead; it names the leader. Nothing was replicated.
         UnavailableError
-            If no more is taken now. Nothing was replicated.
+            If the node accepts no more writes now. Nothing was replicated.
         OutcomeUnknownError
             If it was not decided in time.
         UsageError
@@ -385,7 +385,7 @@ class RaftServer:
 
     @property
     def database(self) -> Database:
-        """The tables, for this process: read here, and changed by whoever leads, in the order of the calls.
+        """The database for this process. Reads use this node, and changes go to the leader in the order of the calls.
 
         Tables of this node alone (``create_table(..., replicated=False)``) need no leader.
         """
@@ -425,9 +425,9 @@ class RaftServer:
         timeout_s: float = 10.0,
         force: bool = False,
     ) -> int:
-        """Change who takes part, all changes in one step; return the index at which that is committed.
+        """Apply membership changes in one step; return the index at which that is committed.
 
-        If several voters change, those that go are needed for as long as `get_members` are ``joint``.
+        If several voters change, those that leave are needed for as long as `get_members` are ``joint``.
 
         Parameters
         ----------
@@ -447,11 +447,11 @@ class RaftServer:
         NotLeaderError
             If this node does not lead; it names the leader. Nothing was changed.
         UnavailableError
-            If another change is under way, or this leader has just begun. Nothing was changed: retry.
+            If another change is pending, or this leader was just elected. Nothing was changed: retry.
         OutcomeUnknownError
             If it was not decided in time: look at `get_members`.
         UsageError
-            If the changes make no sense, or a node that is to get a vote does not answer and the others are no majority without it.
+            If the changes are invalid, or a node that is to get a vote does not answer and the others are no majority without it.
         """
         running = self._started("change_membership")
         node = running.node
@@ -475,18 +475,18 @@ class RaftServer:
         wait_for(self._started("transfer_leadership").node.transfer_leadership(to), timeout_s, "the transfer")
 
     def forget_leader(self) -> None:
-        """Let this follower be free to vote at once, when somebody knows better than its timer that its leader is gone."""
+        """Let this follower vote at once, if you know before its election timeout that its leader is down."""
         wait_for(self._started("forget_leader").node.forget_leader(), 10.0, "forgetting the leader")
 
     def take_snapshot(self, timeout_s: float = 600.0) -> int:
-        """Write snapshots of all that this node has now, partitions too, and forget the log behind them.
+        """Write a snapshot of each group on this node, and purge the log that they cover.
 
         Returns the index that the one of the tables without partitions covers. Raises UnavailableError if one could not be written now.
         """
         return self._started("take_snapshot").node.shorten_log(timeout_s)
 
     def checkpoint(self, path: str | os.PathLike[str]) -> int:
-        """Copy what this node has on its disk, by links, in milliseconds, while it goes on; returns the bytes in the copy.
+        """Hard-link this node's files into a checkpoint while it runs; returns the bytes in the copy.
 
         It first catches up with all that was acknowledged. Without a majority it gives that up after some seconds, and copies what it has.
         `path` is a new directory on the file system of the data directory. ``marble restore`` makes a node of a new cluster
@@ -501,7 +501,7 @@ class RaftServer:
     # -- watching it -------------------------------------------------------------------------------------------------
 
     def get_health_status(self) -> dict[str, bool]:
-        """Each component of this node, and whether it is well: engine, leader, log, disk, ``transport/2``, ..."""
+        """Each component of this node, and whether it is healthy: engine, leader, log, disk, ``transport/2``, ..."""
         return {name: check.healthy for name, check in self.get_health_details().items()}
 
     def get_health_details(self) -> dict[str, Check]:

@@ -276,7 +276,9 @@ class TablesService:
         if tuple(descriptor.path or ()) == wire.CALLS:
             if self._backend.group != GROUP:
                 # Whoever means this group by 0 would write into group 0, or take its answers for this one's.
-                raise UsageError("each small call names its group: open their stream without the header marble-group")
+                raise UsageError(
+                    "each call of a request stream names its group: open their stream without the header marble-group"
+                )
             self._client_streams.take_calls(context, reader, writer)
             return
         name, verb, rest = _path(descriptor, (wire.GET, wire.UPSERT, wire.DELETE, wire.UPSERT_PARTS))

@@ -43,7 +43,7 @@ def serve(
     sql: SqlConfig | None = None,
     memory_bytes_max: int | None = None,
 ) -> Database:
-    """Run a node of a cluster in this worker, and use the cluster's tables, whoever leads.
+    """Run a node of a cluster in this worker, and use the cluster's tables through it.
 
     ::
 
@@ -70,7 +70,7 @@ def serve(
     security, http, sql
         As for `create_raft_server`. Workers of one machine need a port each for `http`: port 0 takes any free one.
     memory_bytes_max
-        What tables in memory and caches of one node may take. None: all nodes of a machine together take what one would take alone.
+        The limit for one node's memtables and caches. None: all nodes of a machine together take what one would take alone.
 
     Returns
     -------
@@ -84,7 +84,7 @@ def serve(
     UnavailableError
         If the node's port is in use, or its directory by something else than a worker.
     CorruptionError
-        If its log is damaged.
+        If its log is corrupt.
     """
     if not isinstance(config, RaftClusterConfig):
         raise UsageError(f"serve takes a RaftClusterConfig, which all workers share, not a {type(config).__name__}")

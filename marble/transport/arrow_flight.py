@@ -186,7 +186,7 @@ def create_arrow_flight_transport(
     Parameters
     ----------
     endpoint
-        ``host:port``. Port 0 takes any free one, for who is told a ``node_id``.
+        ``host:port``. With a ``node_id``, port 0 takes any free one.
     cluster_id
         Nodes of other clusters are refused. A server says it itself.
     node_id

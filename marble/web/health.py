@@ -152,9 +152,7 @@ def examine(seen: Observation, limits: Limits | None = None) -> dict[str, Check]
         checks["certificates"] = Check(not due, "; ".join(due) or "none ends soon")
     used, allowed = seen.descriptors
     if used > allowed * limits.descriptors_share:
-        detail = (
-            f"{used:,} of {allowed:,} files and connections are open: near the limit silent connections are dropped"
-        )
+        detail = f"{used:,} of {allowed:,} files and connections are open: near the limit idle connections are dropped"
         checks["descriptors"] = Check(False, detail)
     failures = dict(seen.failures)
     if problem := failures.pop(READING_TOKENS, ""):
@@ -287,7 +285,7 @@ def _storage(seen: Observation, limits: Limits) -> Check:
         waiting = ", and writes wait," if seen.status.get("stalled") else ""
         return Check(
             False,
-            f"{damaged} files of tables are damaged: reads that need them fail{waiting} until they are fetched again",
+            f"{damaged} table files are corrupt: reads that need them fail{waiting} until they are fetched again",
         )
     backlog = seen.status.get("backlog_bytes", 0)
     if backlog > limits.backlog_bytes:
@@ -305,7 +303,7 @@ def _disk(seen: Observation, limits: Limits) -> Check:
         return Check(False, "the file system is read-only", ready=True)
     least = min(limits.disk_free_bytes, int(size * limits.disk_free_share))
     if free < least:
-        return Check(False, f"{free:,} of {size:,} bytes are free (limit {least:,}): make room", ready=True)
+        return Check(False, f"{free:,} of {size:,} bytes are free (limit {least:,}): free some space", ready=True)
     if seen.status.get("lacks_space"):
         return Check(
             False, f"the log cannot be written, though {free:,} bytes are free: is a quota used up?", ready=True

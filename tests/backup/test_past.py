@@ -47,7 +47,7 @@ def test_each_group_ends_with_its_last_entry_up_to_the_moment(
 
 def test_there_is_nothing_before_the_beginning(files: SystemFiles) -> None:
     log = Log.open(files, writable=False)
-    with pytest.raises(OutOfReachError, match="begin at 1970-01-01 00:00:00 UTC, after that moment"):
+    with pytest.raises(OutOfReachError, match="begin at 1970-01-01 00:00:00 UTC, after that time"):
         go_back(files, log, {}, 99)
     log.close()
 
@@ -57,5 +57,5 @@ def test_partitions_that_were_dropped_since_are_missed() -> None:
     _, table = Catalog().create("t", SCHEMA, ("k",), TableOptions(), Partitioning(("k",), voters, voters, 1))
     groups = {group_of(table.origin, number) for number in (0, 1)}
     check_partitions([table], groups)
-    with pytest.raises(OutOfReachError, match="table 't' was dropped between that moment and this backup"):
+    with pytest.raises(OutOfReachError, match="table 't' was dropped between that time and this backup"):
         check_partitions([table], groups - {max(groups)})

@@ -161,7 +161,7 @@ def test_components_that_a_node_finds_wanting() -> None:
     check_node(collector, well(node(1), "disk", "leader", "transport", "transport/3"))
     (found,) = collector.findings
     assert (found.check, found.level, found.words) == ("health-disk", Level.PROBLEM, "disk: disk seen")
-    assert "make room" in found.advice
+    assert "free space" in found.advice
 
 
 @pytest.mark.parametrize("health", [{}, {"components": 7}, {"components": {"disk": None, "log": {"healthy": "no"}}}])

@@ -28,5 +28,5 @@ def test_each_spelling_is_the_same_moment(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["2026-12-22 10.30", "2026-12-22+02:00", "2026-12-22 10:30.5", "22.12.2026 10:30", ""])
 def test_what_could_mean_another_is_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="is no moment"):
+    with pytest.raises(UsageError, match="is not a timestamp"):
         moment_us(text)

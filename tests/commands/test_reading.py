@@ -126,7 +126,7 @@ def test_the_same_rows_in_other_forms(tmp_path: Path, data: bytes | str) -> None
         ("", "is empty", None),
         ("\n\n", "there is no row", None),
         (b"PK\x03\x04....", "save it as CSV", None),
-        (gzip.compress(text().encode())[:-20], "damaged or ends too early", None),
+        (gzip.compress(text().encode())[:-20], "corrupt or ends too early", None),
         ("[\n{}]", "one object a line", None),
         ('{"a": 1}\n{"a": \n', "one JSON object a line", None),
     ],

@@ -144,7 +144,7 @@ def test_texts_may_come_as_dictionaries(counted: Counted, ask: Query) -> None:
     cities = ask(orders, "select city, count(*) as n from orders where id < 700 group by city order by n, city")
     assert sorted(cities["city"].to_pylist()) == [f"city{number}" for number in range(7)]
     assert cities["n"].to_pylist() == [100] * 7
-    with pytest.raises(UsageError, match="only texts have dictionaries"):
+    with pytest.raises(UsageError, match="only strings have dictionaries"):
         counted.table.dataset(dictionary_columns=["price"])
     with pytest.raises(UsageError, match="no column 'town'"):
         counted.table.dataset(dictionary_columns=["town"])

@@ -128,7 +128,7 @@ def test_read_from_a_disk_that_fails_says_that_the_disk_must_be_mended() -> None
     log.append(1, None, entries(1, [1]))
     log.sync()
     files.delete(SEGMENT(1))
-    with pytest.raises(InvariantError, match="mend the disk"):
+    with pytest.raises(InvariantError, match="repair the disk"):
         log.read(1, 1, 2)
 
 

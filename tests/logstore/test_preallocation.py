@@ -176,7 +176,7 @@ def test_missing_sectors_of_what_was_synced_are_damage() -> None:
         data[first : first + 64] = bytes(64)
         left = files.copy()
         left.put(SEGMENT(4), bytes(data))
-        with pytest.raises(CorruptionError, match="sound frames behind it") as caught:
+        with pytest.raises(CorruptionError, match="before valid frames") as caught:
             Log.open(left, OPTIONS)
         assert caught.value.offset == end
 

@@ -216,7 +216,7 @@ def test_damage_is_found_without_the_mark_where_a_later_write_proves_it() -> Non
     for at in (0, *ends[1:3]):
         damaged = files.copy()
         damaged.flip_bit(SEGMENT(1), 8 * (at + 700))
-        with pytest.raises(CorruptionError, match="sound frames behind it") as caught:
+        with pytest.raises(CorruptionError, match="before valid frames") as caught:
             Log.open(damaged, SMALL)
         assert caught.value.offset == at
     # Nothing proves that the last write had ended: without the mark it counts as torn.
@@ -450,7 +450,7 @@ def test_frames_larger_than_the_window_are_read(monkeypatch: pytest.MonkeyPatch)
     assert reopened(files) == states[4]
     files.delete(SYNCED)
     files.flip_bit(SEGMENT(1), 8 * 1000)
-    with pytest.raises(CorruptionError, match="sound frames behind it"):
+    with pytest.raises(CorruptionError, match="before valid frames"):
         Log.open(files, SMALL)
 
 

@@ -68,15 +68,15 @@ def test_every_cut_is_found(files: SimulatedFiles) -> None:
     whole = files.read(NAME(10))
     for size in range(info.nbytes):
         files.put(NAME(10), whole[:size])
-        with pytest.raises(CorruptionError, match="damaged"):
+        with pytest.raises(CorruptionError, match="corrupt"):
             SnapshotStore(files, 1)
         # The mark at the end of the stream alone says nothing that the end has not said.
         if size < info.nbytes - 8:
-            with pytest.raises(CorruptionError, match="damaged"):
+            with pytest.raises(CorruptionError, match="corrupt"):
                 content(store, info)
     for more in (b"\0" * 8, whole):
         files.put(NAME(10), whole + more)
-        with pytest.raises(CorruptionError, match="damaged"):
+        with pytest.raises(CorruptionError, match="corrupt"):
             SnapshotStore(files, 1)
 
 
@@ -89,9 +89,9 @@ def test_rows_that_were_dropped_repeated_or_swapped(files: SimulatedFiles) -> No
     assert len(one) == len(two)
     for middle in (two, one + one + two, two + one, one + one):
         files.put(NAME(10), whole[: ends[0]] + middle + whole[ends[2] :])
-        with pytest.raises(CorruptionError, match="damaged"):
+        with pytest.raises(CorruptionError, match="corrupt"):
             content(store, info)
-        with pytest.raises(CorruptionError, match="damaged"):
+        with pytest.raises(CorruptionError, match="corrupt"):
             SnapshotStore(files, 1)
 
 

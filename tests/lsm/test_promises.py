@@ -57,7 +57,7 @@ def test_it_refuses_what_does_not_fit_until_the_table_is_altered() -> None:
     for _ in range(2):
         for wrong in (MOST + 1, -MOST - 1, 2**63 - 1, -(2**63)):
             with pytest.raises(
-                UsageError, match=f"'n' cannot become double.*there is {wrong:,}. It is to be altered so"
+                UsageError, match=f"'n' cannot become double.*there is {wrong:,}. That change is in progress"
             ):
                 group.write(wrong)
         assert group.write(-MOST) == 1
@@ -102,7 +102,7 @@ def test_only_who_comes_later_takes_its_place() -> None:
     assert group.promise() == 0  # As somebody who did not hear the answer.
     other = Alteration(widen=pa.schema([("n", pa.float64())]))
     for number in (NUMBER, NUMBER - 1):
-        with pytest.raises(UsageError, match="altered by others at this moment: try again"):
+        with pytest.raises(UsageError, match="being altered by another client: try again"):
             group.promise(number, other)
     group.promise(NUMBER + 1, other)
     group.write(0, MOST + 1)

@@ -186,7 +186,7 @@ def test_partitions_wait_for_no_alteration_whose_caller_is_gone(
         catalog, large = db._router.host.catalog, pa.table({"k": range(20), "n": [2**53 + 1] * 20})
         number = catalog.alter_jointly(table.info, 0, None)
         db._router._promise(table.info, number, Alteration(widen=pa.schema([("n", pa.float64())])))
-        with pytest.raises(UsageError, match=r"which does not hold every integer.*altered so at this moment"):
+        with pytest.raises(UsageError, match=r"which does not hold every integer.*That change is in progress"):
             table.write(large)
 
         def written() -> bool:

@@ -132,7 +132,7 @@ def test_a_replacement_lies_with_the_same_tables(cursor: adbc.Cursor, db: marble
         t.delete("orders", [(7, 1)])
         t.write(notes, [{"customer": 7, "id": 1, "price": 2.0}])
     assert db.table("orders").count_rows() == 999
-    with pytest.raises(adbc.Error, match="cannot lie together"):
+    with pytest.raises(adbc.Error, match="cannot be co-located"):
         cursor.adbc_ingest("orders", MANY.set_column(0, "customer", MANY["customer"].cast(pa.int32())), mode="replace")
     assert db.table("orders").count_rows() == 999
 

@@ -56,7 +56,7 @@ def test_a_moment_has_all_entries_up_to_it_and_none_behind() -> None:
     create = Proposal(EntryKind.CREATE_TABLE, 0, payload.encode_create_table("t", SCHEMA, ["id"]))
     machine.apply(build_entries(0, 1, 1, [create], 10))
     moments = {time: machine.moments.wait_for(time) for time in (11, 14, 20, 21, 99)}
-    with pytest.raises(UsageError, match="that moment is over"):
+    with pytest.raises(UsageError, match="that timestamp has passed"):
         machine.moments.wait_for(10)
     machine.apply(entries(2, [12, 13]))
     machine.apply(entries(4, [15, 14, 20, 22]))  # A clock that went back does not take the log's time back.
@@ -83,7 +83,7 @@ def test_an_announced_moment_is_kept_for_one_scan_and_not_for_ever() -> None:
     assert view.get_many(pa.record_batch({"id": [0]}))["n"].to_pylist() == [12]
     machine.apply(entries(4, [15 + KEPT_US]))
     for time, ask in ((13, machine.moments.wait_for), (14, machine.moments.wait_for), (16, machine.moments.announce)):
-        with pytest.raises(UsageError, match="that moment is over"):
+        with pytest.raises(UsageError, match="that timestamp has passed"):
             ask(time)
 
 
@@ -91,7 +91,7 @@ def test_only_so_many_moments_are_kept() -> None:
     moments = TableMachine().moments
     for time in range(1, ANNOUNCED_MAX + 1):
         moments.announce(time)
-    with pytest.raises(UnavailableError, match="have not come yet"):
+    with pytest.raises(UnavailableError, match="have not started"):
         moments.announce(ANNOUNCED_MAX + 1)
     moments.announce(2 + KEPT_US)
 
@@ -198,7 +198,7 @@ def test_only_a_leader_takes_an_announcement_and_only_of_a_near_moment(make_clus
     for node, moment, error, words in (
         (cluster.follower(), soon, NotLeaderError, "where the leader is"),
         (leader, "now", UsageError, "moment"),
-        (leader, 1, UsageError, "that moment is over"),
+        (leader, 1, UsageError, "that timestamp has passed"),
         (leader, 2**60, UnavailableError, "a clock that is behind"),
     ):
         with refused(error, words):

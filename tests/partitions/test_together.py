@@ -210,7 +210,7 @@ def test_what_cannot_lie_together_is_refused_with_the_reason(db: marble.Database
     for other, key, more, why in (
         (plain, ["customer"], {}, "'plain', which has no partitions"),
         (ranged, ["customer"], {}, "'ranged', which has ranges of keys"),
-        (orders, ["source"], {}, "divided by customer int64, and this would be by source string"),
+        (orders, ["source"], {}, "partitioned by customer int64, and this would be by source string"),
         (orders, ["customer"], {"partitions": 5}, "leave those arguments out"),
         (orders, ["customer"], {"replicas": 1}, "leave those arguments out"),
         (orders, ["customer"], {"partition_by": marble.ranges}, "leave those arguments out"),
@@ -248,7 +248,7 @@ def test_changes_of_all_come_together(db: marble.Database, orders: marble.Table,
     assert steps[0]["offsets"]["offset"].to_pylist()[0] == 8
     assert {*steps[0]["orders"]["_marble_index"].to_pylist()} == {steps[0]["offsets"]["_marble_index"][0].as_py()}
     plain = db.create_table("plain", ORDERS, ["id"])
-    with pytest.raises(UsageError, match="only if they lie together"):
+    with pytest.raises(UsageError, match="only if they are co-located"):
         db.changes([orders, plain])
 
 

@@ -141,7 +141,7 @@ def test_all_clients_are_served_and_a_peer_comes_back_among_them(tmp_path: Path)
             table.write({"id": number, "value": b"again"})
             assert table.get(number) == {"id": number, "value": b"again"}
         assert None not in (back.pid, nodes.processes[leader].pid)
-    assert any("connections were dropped, those silent" in log.read_text() for log in tmp_path.glob("*.log"))
+    assert any("connections were dropped, those idle" in log.read_text() for log in tmp_path.glob("*.log"))
 
 
 def test_connections_that_come_all_at_once_leave_room_for_files(tmp_path: Path) -> None:

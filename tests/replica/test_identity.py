@@ -295,7 +295,7 @@ def test_strangers_with_invented_ids_fill_a_bounded_file() -> None:
 def test_damage_to_what_is_known_of_others_is_found(damaged: bytes) -> None:
     files = disk()
     files.put(INCARNATIONS_FILE, damaged)
-    with pytest.raises(CorruptionError, match=r"cannot be read|is damaged"):
+    with pytest.raises(CorruptionError, match=r"cannot be read|is corrupt"):
         incarnations(files)
 
 
@@ -303,5 +303,5 @@ def test_a_changed_digit_in_what_is_known_of_others_is_found() -> None:
     files = disk()
     incarnations(files).meet(2, 0xABC)
     files.put(INCARNATIONS_FILE, files.read(INCARNATIONS_FILE).replace(b"abc", b"abd"))
-    with pytest.raises(CorruptionError, match=r"cannot be read|is damaged"):
+    with pytest.raises(CorruptionError, match=r"cannot be read|is corrupt"):
         incarnations(files)

@@ -276,7 +276,7 @@ def test_what_goes_only_with_a_repository(tmp_path: Path, capsys: pytest.Capture
         (["backup", str(tmp_path / "db"), "nowhere://x"], "is no place for backups"),
         (["restore", f"file://{tmp_path}/kept", str(tmp_path / "new")], "there is no backup in"),
         (["restore", str(tmp_path / "db"), str(tmp_path / "new"), "--backup", "x"], "no repository of several"),
-        (["restore", str(tmp_path / "db"), str(tmp_path / "new"), "--at", "soon"], "is no moment"),
+        (["restore", str(tmp_path / "db"), str(tmp_path / "new"), "--at", "soon"], "is not a timestamp"),
     ):
         assert main(words) == 2
         assert told in capsys.readouterr().err

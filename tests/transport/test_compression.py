@@ -129,9 +129,9 @@ def test_nothing_is_unpacked_to_more_than_it_says_and_may(codec: Compression) ->
     assert decompress(codec, compressed, TEXT.size, TEXT.size).equals(TEXT)
     with pytest.raises(ProtocolError, match=f"unpacks to {TEXT.size} bytes, {TEXT.size - 1} are the most"):
         decompress(codec, compressed, TEXT.size, TEXT.size - 1)
-    with pytest.raises(ProtocolError, match="damaged"):
+    with pytest.raises(ProtocolError, match="corrupt"):
         decompress(codec, compressed, TEXT.size - 1, TEXT.size)
-    with pytest.raises(ProtocolError, match="damaged"):
+    with pytest.raises(ProtocolError, match="corrupt"):
         decompress(codec, NOISE, TEXT.size, TEXT.size)
     for unknown in (0, 3, 2**32 - 1):
         with pytest.raises(ProtocolError, match="unknown way"):

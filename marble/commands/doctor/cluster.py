@@ -30,7 +30,7 @@ _ADVICE: Final = {
     "log": "if a sync hangs, look at the disk (iostat, dmesg); if the log stays full, raise max_log_size",
     "apply": "if it does not catch up by itself: look at its disk and at what else runs on that machine",
     "storage": "write less for a while, or give it a faster disk; corrupt files are fetched from other nodes: test the disk",
-    "disk": "make room or enlarge the volume: while it is full the node takes no writes, and may be unable to start",
+    "disk": "free space or enlarge the volume: while it is full the node takes no writes, and may be unable to start",
     "replication": "a peer that is away catches up when it is back. If it is there and the numbers do not fall, "
     "its disk or network is slower than what is written",
     "clock": "run an NTP client (chrony, systemd-timesyncd) on all nodes",
@@ -141,7 +141,7 @@ def check_cluster(probes: Sequence[Probe]) -> list[Finding]:
         collector.problem(
             "cluster",
             f"the nodes are of {len(ids)} clusters: {', '.join(map(repr, ids))}",
-            "ask each cluster by itself; or mend [cluster] cluster_id of those that are wrong",
+            "ask each cluster by itself; or fix [cluster] cluster_id of those that are wrong",
         )
         return collector.findings
     _check_versions(collector, statuses)
@@ -253,7 +253,7 @@ def _check_leader(collector: FindingCollector, statuses: Sequence[Mapping[str, A
             collector.problem(
                 "leader",
                 f"there is no leader although {len(voters & up)} of {len(voters)} voters answer here",
-                "nodes refuse each other: mend what is said above"
+                "nodes refuse each other: fix the problems above"
                 if refused
                 else "within a few election timeouts there should be: if not, the nodes do not reach each other (look at their "
                 "logs for 'lost node'), though this machine reaches them",
@@ -270,7 +270,7 @@ def _check_leader(collector: FindingCollector, statuses: Sequence[Mapping[str, A
         collector.warn(
             "leader",
             f"node {next(iter(leaders))} is said to lead, and could not be asked from here",
-            "clients of this machine cannot write either, unless another node forwards it: mend the way to that node",
+            "clients of this machine cannot write either, unless another node forwards it: fix the network path to that node",
         )
     if missing and len(voters & up) >= majority:
         spare = len(voters & up) - majority

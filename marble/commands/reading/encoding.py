@@ -51,7 +51,7 @@ def _unpacked(stream: pa.CompressedInputStream, name: str) -> Iterator[bytes]:
         while block := stream.read(CHUNK_BYTES):
             yield block
     except (OSError, pa.ArrowException) as error:
-        raise UsageError(f"{name}: the compressed data is damaged or ends too early: {error}") from None
+        raise UsageError(f"{name}: the compressed data is corrupt or ends too early: {error}") from None
 
 
 def utf8(file: io.BufferedReader, name: str, encoding: str | None) -> io.BufferedReader:

@@ -186,9 +186,7 @@ class Messaging(abc.ABC):
     def _not_sent(self, link: Peering, timeout_s: float, rest: str = "") -> UnavailableError:
         who = f"node {link.peer} at {link.endpoint}"
         if link.connected:
-            cause = (
-                f"the queue to {who} had no room for {timeout_s} s: it takes messages more slowly than they are sent"
-            )
+            cause = f"the queue to {who} was full for {timeout_s} s: it takes messages more slowly than they are sent"
         else:
             trouble = link.trouble or "no connection yet"
             cause = f"{who} was not reached in {timeout_s} s ({trouble}): see that it runs and is reachable"

@@ -116,7 +116,7 @@ class Connections:
             silent = sorted(((_silent_ms(each), peer) for peer, each in self._each()), reverse=True)
             dropped = self._drop({peer for _, peer in silent[:-KEPT][: used - int(limit * RELIEVED)]})
         if dropped:
-            _log.warning("%d connections were dropped, those silent longest: %s", dropped, descriptors.advice())
+            _log.warning("%d connections were dropped, those idle longest: %s", dropped, descriptors.advice())
 
     def close(self) -> None:
         """Idempotent."""

@@ -169,7 +169,7 @@ class Codec:
         name, place = tail[:length], tail[length:end]
         whole = len(tail) == end + count * _FOUNDER.size and place_length <= ENDPOINT_BYTES_MAX
         if not whole or xxh3_64(metadata[_COVERED:]) != digest:
-            raise ProtocolError("a damaged hello")
+            raise ProtocolError("a corrupt hello")
         if name != self.cluster_id.encode():
             theirs = name.decode(errors="replace")
             raise ProtocolError(f"this node is of cluster {self.cluster_id!r}, not {theirs!r}")

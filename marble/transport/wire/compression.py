@@ -180,7 +180,7 @@ def decompress(number: int, compressed: pa.Buffer | memoryview | bytes, size: in
     try:
         return codec.decompress(compressed, decompressed_size=size)
     except (OSError, pa.ArrowException) as error:
-        raise ProtocolError(f"a compressed payload is damaged: {error}") from None
+        raise ProtocolError(f"a compressed payload is corrupt: {error}") from None
 
 
 def unwrap(metadata: bytes, batch: pa.RecordBatch | None, entry_bytes_max: int) -> Packet:
