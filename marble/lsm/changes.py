@@ -2,7 +2,7 @@
 
 A write to a table with merge operators gives what was written, not what came of it; of a column that counts, a 1 for each row. An addition
 or an update is given as the write of the row that it left, and an expired row as its delete.
-Who asks for what was there before gets the row that came of each write, too.
+A subscriber that asks for before-images gets the row that came of each write, too.
 
 Writes are given in the columns that the table had by then, also those that were written in former ones.
 

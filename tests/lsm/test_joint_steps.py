@@ -83,7 +83,9 @@ def keys_by_table(entry: Proposal, machine: TableMachine) -> dict[int, Keys]:
     found: dict[int, Keys] = {}
     for part in parts:
         info = machine.table(part.table)
-        found[info.origin] = found.get(info.origin, Keys()) | keys_of(part, info)
+        # Only the applier knows that a table has no watermark. Until then the entry waits for the whole table.
+        keys = Keys(ranges=((b"", None),)) if part.kind is EntryKind.WATERMARK else keys_of(part, info)
+        found[info.origin] = found.get(info.origin, Keys()) | keys
     return found
 
 

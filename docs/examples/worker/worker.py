@@ -77,14 +77,14 @@ class Totals:
         row = self.offsets.get((source, ""))
         return 0 if row is None else int(row["offset"])
 
-    def add(self, source: int, offset: int, end: int, sums: list[pa.Table], anew: bool) -> int:
+    def add(self, source: int, offset: int, end: int, sums: list[pa.Table], replaces: bool) -> int:
         """Add the sales from `offset` to `end`, unless another worker has. Returns `end`."""
         with self.db.transaction() as t:
             if offset:
                 t.require(self.offsets, (source, ""), equals={"offset": offset})
             else:
                 t.require(self.offsets, (source, ""), absent=True)
-            if anew:  # a snapshot replaces the totals
+            if replaces:  # the sums are of a snapshot
                 t.delete_range(self.totals, prefix=source)
             t.write(self.offsets, {"source": source, "topic_id": "", "offset": end})
             for each in sums:
@@ -114,20 +114,20 @@ def follow_table(totals: Totals, name: str) -> None:
 
     def follow(number: int) -> None:
         sums: list[pa.Table] = []
-        offset, anew, part = totals.offset(number), False, table.partition(number)
+        offset, replaces, part = totals.offset(number), False, table.partition(number)
         with part.changes(offset, snapshot=True, before=True, timeout_s=2) as changes:
             for batch in changes:
                 operations = batch["_marble_operation"]
                 if pc.index(operations, "delete_range").as_py() >= 0:  # a snapshot begins
-                    sums, anew = [], True
+                    sums, replaces = [], True
                 previous = pa.Table.from_struct_array(batch["_marble_before"].drop_null())
                 written = pa.table(batch.filter(pc.equal(operations, "write")))
                 sums += summed(number, previous, -1), summed(number, written)
                 if changes.index:  # otherwise a snapshot is still incomplete
-                    offset = totals.add(number, offset, changes.index, sums, anew)
-                    sums, anew = [], False
+                    offset = totals.add(number, offset, changes.index, sums, replaces)
+                    sums, replaces = [], False
             if changes.index and changes.index != offset:  # keep the offset within retention
-                totals.add(number, offset, changes.index, sums, anew)
+                totals.add(number, offset, changes.index, sums, replaces)
 
     def attempt(number: int) -> None:
         try:

@@ -63,6 +63,7 @@ def keys_of(part: payload.Condition | payload.Operation, info: TableInfo) -> Key
     elif part.kind is EntryKind.UPDATE:
         rows = payload.decode_update(part, written)[0]
     elif part.kind is EntryKind.WATERMARK:
+        payload.decode_watermark(part.payload, info)
         return Keys(ranges=((b"", None),))
     elif part.kind in (EntryKind.DELETE, EntryKind.EXPIRE):
         rows = payload.decode_keys(part.payload, written)
