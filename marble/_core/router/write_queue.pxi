@@ -68,7 +68,8 @@ cdef class Request(Pending):
         """Fails it with `error`, which says that nothing was written, unless an attempt may take effect."""
         cdef Entry entry = self.entry
         if entry is not None and (entry.in_flight or entry.unknown):
-            error = OutcomeUnknownError(f"the write was sent and has no answer, so it may still take effect ({error})")
+            cause, error = error, OutcomeUnknownError(f"the write was sent and has no answer, so it may still take effect ({error})")
+            error.__cause__ = cause
         elif entry is not None:
             entry.data = None  # Invariant 3.
         return self.complete(None, error)
