@@ -207,6 +207,7 @@ def test_only_what_may_have_taken_effect_ends_with_an_unknown_outcome(end):
         wire.queue.close(ForbiddenError("no"))
     certain = UnavailableError if end == "deadline" else ForbiddenError
     assert [type(each.error) for each in (lost, refused, unsent)] == [OutcomeUnknownError, certain, certain]
+    assert isinstance(lost.error.__cause__, certain)
 
 
 def test_a_write_that_times_out_at_a_limit_names_it():
