@@ -85,7 +85,8 @@ class ChangesWitness:
             operations = payload.operations_done(kind, data)
         elif kind in (EntryKind.WRITE, EntryKind.DELETE, EntryKind.DELETE_RANGE):
             operations = [payload.Operation(EntryKind(kind), table, data)]
-        expired = [(origin, DELETE, key) for origin, key in (self._model.expired if self._model else ())]
+        replaced = self._model.expired.get(self.index, []) if self._model else []
+        expired = [(origin, DELETE, key) for origin, key in replaced]
         self._changes.append([*expired, *(change for each in operations for change in self._changes_of(each))])
 
     def _changes_of(self, operation: payload.Operation) -> list[Change]:

@@ -123,8 +123,8 @@ class Model:
 
     def __init__(self) -> None:
         self.index = 0
-        self.expired: list[tuple[int, int]] = []
-        """The expired rows that the last entry's merges replaced: the first id of their table, and their key."""
+        self.expired: dict[int, list[tuple[int, int]]] = {}
+        """By log index, the expired rows that merges replaced: the first id of their table, and their key."""
         self._times = [0]
         self._dated_from = 0
         """The entry from which on replicas know when rows were written."""
@@ -143,7 +143,6 @@ class Model:
         """The entry after `index` was applied for the first time, by `machine`, and gave `result`, which must be right."""
         self.index += 1
         self._times.append(max(self._times[-1], time_us))
-        self.expired = []
         if result.index or result.error_code == SessionExpiredError.code:
             return
         if not self._dated_from and (kind in LEVEL_OF or (kind == EntryKind.CREATE_TABLE and table)):
@@ -276,7 +275,7 @@ class Model:
                     raise Violation(f"the model knows no operator {operator}")
                 row[present.number(column)] += before[present.number(column)]
         elif before is not None and options.merge:
-            self.expired.append((present.info.origin, key))
+            self.expired.setdefault(self.index, []).append((present.info.origin, key))
         table.put(key, self.index, row)
 
     # -- states ------------------------------------------------------------------------------------------------------
