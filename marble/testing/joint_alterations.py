@@ -83,8 +83,11 @@ class JointAlterations:
         leader, ledger = self._view.leader(GROUP), self._view.context.ledgers[GROUP]
         if leader is None or leader.process.catalog.applied_index < len(ledger.applied):
             return
-        next_id = leader.process.catalog.catalog.next_id
-        self._promises = [each for each in self._promises if each.number >= next_id]
+        catalog = leader.process.catalog.catalog
+        # The catalog refuses an alteration of a schema version that is no longer the current one.
+        self._promises = [
+            each for each in self._promises if each.number >= catalog.next_id and each.table.id in catalog.by_id
+        ]
         for group, table, number, applied in self._promises:
             for node in self._view.nodes.values():
                 replica = node.replicas.get(group)

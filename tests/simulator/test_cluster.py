@@ -89,6 +89,8 @@ def test_sessions_end_while_writes_are_in_flight() -> None:
     ("plan", "seed", "steps"),
     [
         (SWARM_FILES, 1288272224, 4000),
+        ("stock", 18, 10_000),
+        ("alterations", 35, 10_000),
         ("catching-up", 12, 5000),
         (SWARM_FILES, 444505232, 10_000),
         (SWARM_FILES, 686254302, 10_000),
